@@ -82,7 +82,7 @@ func (d database) declarationOf(v *values) (*declaration.File, *declaration.Grou
 }
 
 func (d database) firstGroup(v *values) (*declaration.Group, error) {
-	layout := declaration.Layout{Replicas: decide.Founders, Backups: v.Backup != ""}
+	layout := declaration.Layout{Replicas: decide.Founders(v.Replicas), Backups: v.Backup != ""}
 	text, err := declaration.First(d.Profile, profile.Values{App: v.App, Clients: "all", Names: v.Names}, layout)
 	if err != nil {
 		return nil, err

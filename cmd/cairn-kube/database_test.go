@@ -75,7 +75,7 @@ func TestSmallestProfileIsEnough(t *testing.T) {
 	small, err := profile.Parse([]byte("{name: redis, port: 6379, http_port: 8010}"))
 	must(t, err)
 	db := database{small}
-	_, group, err := db.declarationOf(&values{Declaration: "version: 1"})
+	_, group, err := db.declarationOf(&values{Replicas: 3, Declaration: "version: 1"})
 	must(t, err)
 	file, err := (&podInit{release: &release{db: db}, host: "pod"}).agentKeys()
 	must(t, err)

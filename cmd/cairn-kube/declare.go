@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -25,7 +26,11 @@ func (m *manager) declare(ctx context.Context, s *snapshot, w *wanted) error {
 	case len(s.pods.Outdated()) > 0 || s.state.Restart != nil: // the declaration may need what the new image has
 		s.state.Declaration = decide.Outcome{About: w.digest, Phase: decide.Waiting, Reason: "some pods are outdated"}
 	case m.declaring == nil:
-		m.declaring = m.startProvisioning(s, w)
+		if why := m.whyNotDeclare(ctx, s, w); why != "" {
+			s.state.Declaration = decide.Outcome{About: w.digest, Phase: decide.Waiting, Reason: why}
+		} else {
+			m.declaring = m.startProvisioning(s, w)
+		}
 	default:
 		s.state.Declaration = *m.declaring.outcome.Load()
 		if m.declaring.isCreated.Load() && !s.state.Provisioned {
@@ -42,6 +47,20 @@ func (m *manager) declare(ctx context.Context, s *snapshot, w *wanted) error {
 		s.state.Declaration = decide.Outcome{About: w.digest, Phase: decide.Waiting, Reason: err.Error()}
 	}
 	return err
+}
+
+func (m *manager) whyNotDeclare(ctx context.Context, s *snapshot, w *wanted) string {
+	_, group, err := m.db.declarationOf(&w.values)
+	if err != nil || group == nil { // the attempt reports the error
+		return ""
+	}
+	policy, err := m.readPolicy(ctx)
+	if err != nil {
+		return err.Error()
+	}
+	copies := decide.Copies{Present: int(policy.GetReplicas())}
+	copies.Wanted, _ = strconv.Atoi(group.Policy["replicas"]) // any other value waits for nothing
+	return decide.WhyNotDeclare(m.db.Group, copies, s.pods, s.nodes)
 }
 
 func (m *manager) stopDeclaring() {

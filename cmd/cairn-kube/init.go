@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 	"go.yaml.in/yaml/v3"
 	core "k8s.io/api/core/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 
 	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
 	"github.com/cairndb/cairn/internal/platform"
@@ -110,7 +111,7 @@ func (p *podInit) prepareNode(ctx context.Context) error {
 	switch {
 	case start == decide.Bootstrap:
 		p.settings.Token = string(tokens.Data[bootstrapKey])
-		p.settings.BootstrapExpect = decide.Founders
+		p.settings.BootstrapExpect = decide.Founders(state.Replicas)
 	case string(tokens.Data[podUIDKey]) == os.Getenv("POD_UID"):
 		p.settings.Token = string(tokens.Data[tokenKey])
 		p.settings.ReplaceLost = true
@@ -132,11 +133,11 @@ func (p *podInit) prepareNode(ctx context.Context) error {
 
 // howToStart also returns the facts of its decision.
 func (r *release) howToStart(ctx context.Context) (_ decide.Start, m *decide.Member, s storedState, err error) {
-	s, err = r.readState(ctx)
-	if err != nil {
+	if err := readYAML(memberFile, &m); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return 0, nil, s, err
 	}
-	if err := readYAML(memberFile, &m); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	s, err = r.readState(ctx)
+	if isLost := apierrors.IsNotFound(err); err != nil && (!isLost || m == nil) { // a member can start without it
 		return 0, nil, s, err
 	}
 	ordinal, _ := decide.Ordinal(r.name, r.pod) // the StatefulSet has named the pod

@@ -17,6 +17,17 @@ const (
 	probeTimeout = 4 * time.Second
 	// stepTimeout limits one step of a sidecar's loop. Calls that wait for a dead node take several seconds each.
 	stepTimeout = time.Minute
+	// warnAfter is how long a task must fail before cairn status shows that. It outlasts a failover, and a conflict
+	// between two writers.
+	warnAfter = 15 * time.Second
+	// maxCauseLength limits the characters of such an error, so that those of all tasks fit into the node's status.
+	maxCauseLength = 2000
+	// repairInterval is how often a sidecar copies the release's objects. It creates one again that has been missing
+	// for repairAfter, which is time enough for helm uninstall to delete the StatefulSet too. It uses no copy that was
+	// older than maxCopyAge at the deletion, because the object may have changed while the sidecar was cut off.
+	repairInterval = 5 * time.Second
+	repairAfter    = 10 * time.Second
+	maxCopyAge     = 30 * time.Second
 	// joinTime is the lifetime of a join token, and the time after which a pod that could not join starts again.
 	joinTime = 2 * time.Minute
 	// unknownStoreWait is how long a pod waits for a token if its store may belong to a member, who would need none.

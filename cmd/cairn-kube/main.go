@@ -1,15 +1,18 @@
 // Command cairn-kube connects Cairn with Kubernetes. The Helm chart in deploy/chart runs it, and
 // docs/rfc/0049-kubernetes.md describes its design. The package internal/decide makes the decisions.
 //
-//	database.go  the declaration and the application's variables, from the agent's profile
-//	init.go      the init container, which prepares the volumes and the settings of a pod
-//	sidecar.go   the sidecar: readiness, and the replacement of its pod
-//	routing.go   the sidecar: the Service of the primary, and the label of the pod
-//	manager.go   the sidecar beside the leader of sys: joins, scaling and rollouts
-//	declare.go   that sidecar: runs internal/provision in the background
-//	publish.go   that sidecar: the Secrets of clients
-//	prepare.go   the Job before a Helm command
-//	wait.go      the Job after a Helm command
+//	database.go     the declaration and the application's variables, from the agent's profile
+//	init.go         the init container, which prepares the volumes and the settings of a pod
+//	sidecar.go      the sidecar: readiness, and the replacement of its pod
+//	tasks.go        the sidecar: its loops, and their errors in cairn status
+//	routing.go      the sidecar: the Service of the primary, and the label of the pod
+//	repair.go       the sidecar: creates deleted objects again
+//	manager.go      the sidecar beside the leader of sys: joins, scaling and rollouts
+//	declare.go      that sidecar: runs internal/provision in the background
+//	publish.go      that sidecar: the Secrets of clients
+//	prepare.go      the Job before a Helm command
+//	statefulset.go  that Job: the sizes and the number of pods in the StatefulSet
+//	wait.go         the Job after a Helm command
 package main
 
 import (
@@ -33,12 +36,13 @@ var version = base.Release
 
 // The paths in a pod, which the chart mounts.
 const (
-	storeDir    = "/var/lib/cairn/store"
-	dataVolume  = "/var/lib/cairn-data"
-	walVolume   = "/var/lib/cairn-wal"
-	runDir      = "/run/cairn" // in memory, and hidden from the database
-	nodeFile    = runDir + "/node.yaml"
-	restartFile = runDir + "/restart"
+	storeDir     = "/var/lib/cairn/store"
+	dataVolume   = "/var/lib/cairn-data"
+	walVolume    = "/var/lib/cairn-wal"
+	runDir       = "/run/cairn" // in memory, and hidden from the database
+	nodeFile     = runDir + "/node.yaml"
+	restartFile  = runDir + "/restart"
+	warningsFile = runDir + "/warnings.json"
 )
 
 func main() {
@@ -95,26 +99,6 @@ func poll(ctx context.Context, interval time.Duration, step func(context.Context
 		case <-ticks:
 		case <-ctx.Done():
 			return errors.Join(ctx.Err(), err)
-		}
-	}
-}
-
-// repeat calls step at an interval until ctx ends. It logs each new error.
-func repeat(ctx context.Context, task string, interval time.Duration, step func(context.Context) error) {
-	var logged string
-	for ticks := time.Tick(interval); ctx.Err() == nil; {
-		limited, cancel := context.WithTimeout(ctx, stepTimeout)
-		err := step(limited)
-		cancel()
-		if err == nil {
-			logged = ""
-		} else if err.Error() != logged && ctx.Err() == nil {
-			logged = err.Error()
-			slog.Warn("step failed", "task", task, "error", logged)
-		}
-		select {
-		case <-ticks:
-		case <-ctx.Done():
 		}
 	}
 }

@@ -70,9 +70,12 @@ func (m *manager) step(ctx context.Context) error {
 		return err
 	}
 	errs := []error{m.admit(ctx, s), m.scaleIn(ctx, s)}
-	w, err := m.readWanted(ctx, s.pods.Revision)
+	w, err := m.readWanted(ctx, s.state.State, s.pods.Revision)
 	if err == nil {
 		errs = append(errs, m.rollOut(ctx, s, w), m.declare(ctx, s, w))
+		if phase, reason := decide.Verdict(s.state.State, s.pods, w.digest); phase == decide.Failed {
+			errs = append(errs, errors.New(reason)) // no Helm command may be waiting for that result
+		}
 	}
 	return errors.Join(append(errs, err, m.writeState(ctx, s.state))...)
 }
@@ -192,11 +195,16 @@ func (m *manager) rollOut(ctx context.Context, s *snapshot, w *wanted) error {
 		return nil // the next step starts it, once it is stored
 	}
 	s.state.Restart = planned
+	policy, err := m.readPolicy(ctx)
+	if err != nil {
+		return err
+	}
 	restart := &metapb.Rollout{
 		Kind:   metapb.RolloutKind_ROLLOUT_KIND_RESTART,
 		Scope:  []uint64{step.Restart},
 		Policy: w.gates(),
 	}
+	restart.Policy.Force = decide.RestartNeedsDowntime(s.pods, policy)
 	_, err = m.node.StartOperation(ctx, &clusterpb.StartOperationRequest{
 		Operation: &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Rollout: restart},
 	})
@@ -204,6 +212,18 @@ func (m *manager) rollOut(ctx context.Context, s *snapshot, w *wanted) error {
 		s.state.Rollout.Reason = s.withNames(status.Convert(err).Message())
 	}
 	return err
+}
+
+// readPolicy returns the policy of the database's group, or nil if there is no such group.
+func (m *manager) readPolicy(ctx context.Context) (*metapb.PlacementPolicy, error) {
+	if !m.db.exists() {
+		return nil, nil
+	}
+	resp, err := m.node.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: m.db.Group})
+	if status.Code(err) == codes.NotFound {
+		return nil, nil
+	}
+	return resp.GetEffective().GetPlacement(), err
 }
 
 // withNames replaces the IDs of nodes in a text of Cairn by the names of their pods.

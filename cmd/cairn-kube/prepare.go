@@ -44,16 +44,45 @@ func newPrepare() *cobra.Command {
 		if err := yaml.Unmarshal([]byte(os.Getenv("VALUES")), &p.values); err != nil {
 			return fmt.Errorf("$VALUES: %w", err)
 		}
-		for _, step := range []func(context.Context) error{
-			p.checkDeclaration, p.check, p.generateSecrets, p.createJoinSecret,
-			p.growClaims, p.recordReplicas, p.awaitScaleIn, p.releaseStatefulSet,
-		} {
-			if err := poll(ctx, refreshInterval, step); err != nil {
-				return err
-			}
+		err := p.run(ctx)
+		if _, refused := errors.AsType[refusal](err); refused && p.Job != "" {
+			return errors.Join(err, poll(ctx, refreshInterval, func(ctx context.Context) error {
+				return ignoreNotFound(p.recordRefusal(ctx, err))
+			}))
 		}
-		return nil
+		return err
 	})
+}
+
+func (p *preparation) run(ctx context.Context) error {
+	for _, step := range []func(context.Context) error{
+		p.checkDeclaration, p.check, p.generateSecrets, p.createJoinSecret,
+		p.growClaims, p.recordReplicas, p.awaitScaleIn, p.resizeTemplates, p.scale, p.recordAcceptance,
+	} {
+		if err := poll(ctx, refreshInterval, step); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (p *preparation) recordAcceptance(ctx context.Context) error {
+	s, err := p.readState(ctx)
+	if err != nil {
+		return err
+	}
+	s.Accepted = p.Job
+	s.Refused = decide.Outcome{}
+	return p.writeState(ctx, s)
+}
+
+func (p *preparation) recordRefusal(ctx context.Context, reason error) error {
+	s, err := p.readState(ctx)
+	if err != nil {
+		return err
+	}
+	s.Refused = decide.Outcome{About: p.Job, Phase: decide.Failed, Reason: reason.Error()}
+	return p.writeState(ctx, s)
 }
 
 // checkDeclaration refuses the mistakes that need no cluster to be found.
@@ -86,10 +115,10 @@ func (p *preparation) check(ctx context.Context) (err error) {
 	if stored.object == nil && p.set != nil {
 		p.state.CloneOf = originalOf(p.set)
 	}
+	// Without hooks, a new StatefulSet may exist already. It has one pod until this Job scales it.
+	isNew := p.set == nil || p.Job != "" && int(*p.set.Spec.Replicas) < p.state.Replicas
 	switch isKept := p.state.Cluster != ""; {
-	case p.set == nil && p.Replicas < decide.Founders:
-		return refusef("replicas: a cluster needs at least %d pods", decide.Founders)
-	case p.set == nil && isKept && p.Replicas < p.state.Replicas:
+	case isNew && isKept && p.Replicas < p.state.Replicas:
 		return refusef("replicas: the cluster has %d pods: install it with all of them, and then scale it in",
 			p.state.Replicas)
 	case (isKept || p.set != nil) && p.state.Database != "" && p.state.Database != p.db.Name:
@@ -210,7 +239,9 @@ func (p *preparation) changeSecret(
 
 // metadata has the labels of the claims, so that one selector finds all that helm uninstall leaves behind.
 func (p *preparation) metadata(name string) meta.ObjectMeta {
-	return meta.ObjectMeta{Name: name, Labels: map[string]string{"cairndb.github.io/release": p.name}}
+	labels := map[string]string{"cairndb.github.io/release": p.name}
+	maps.Copy(labels, p.Labels)
+	return meta.ObjectMeta{Name: name, Labels: labels, Annotations: p.Annotations}
 }
 
 func (p *preparation) recordReplicas(ctx context.Context) error {
@@ -254,7 +285,11 @@ func (p *preparation) awaitScaleIn(ctx context.Context) error {
 	switch about := strconv.Itoa(p.Replicas); {
 	case err != nil:
 		return err
-	case s.ScaleIn.Is(about, decide.Done), s.Cluster == "" && p.Replicas >= decide.Founders:
+	case s.Replicas != p.Replicas:
+		return refusef("replicas: a later command has asked for %d pods", s.Replicas)
+	case s.ScaleIn.Is(about, decide.Done):
+		return nil
+	case s.Cluster == "" && p.state.Replicas > 0: // no cluster was founded; a state that was just lost has no replicas
 		return nil
 	case s.ScaleIn.Is(about, decide.Waiting):
 		return errors.New(s.ScaleIn.Reason)
@@ -265,23 +300,6 @@ func (p *preparation) awaitScaleIn(ctx context.Context) error {
 		return err
 	}
 	return refusef("replicas: %s", s.ScaleIn.Reason)
-}
-
-// releaseStatefulSet deletes the StatefulSet without its pods if the size of a volume has changed, because Kubernetes
-// cannot change claim templates. Helm then creates it again.
-func (p *preparation) releaseStatefulSet(ctx context.Context) error {
-	isChanged := func(template core.PersistentVolumeClaim) bool {
-		size, err := quantity.ParseQuantity(p.Volumes[template.Name])
-		return err == nil && !size.Equal(*template.Spec.Resources.Requests.Storage())
-	}
-	if p.set == nil || !slices.ContainsFunc(p.set.Spec.VolumeClaimTemplates, isChanged) {
-		return nil
-	}
-	err := p.statefulSets.Delete(ctx, p.name, meta.DeleteOptions{PropagationPolicy: new(meta.DeletePropagationOrphan)})
-	if err == nil {
-		return errors.New("the StatefulSet is being deleted, without its pods")
-	}
-	return ignoreNotFound(err)
 }
 
 // growClaims enlarges the claims, also those that earlier pods have left. None shrinks, so that a rollback works too.

@@ -3,8 +3,8 @@ package main
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -91,7 +91,7 @@ func (m *manager) publishCertificate(ctx context.Context, c client) error {
 	if err != nil {
 		return err
 	}
-	if bytes.Equal(secret.Data[rootsKey], encodeRoots(resp.Authorities)) && isFresh(secret.Data[certificateKey]) {
+	if bytes.Equal(secret.Data[rootsKey], encodeRoots(resp.Authorities)) && isFresh(secret.Data) {
 		return nil
 	}
 	slog.Info("issuing a certificate", "secret", c.Secret, "user", c.User)
@@ -128,12 +128,8 @@ func encodeRoots(authorities []*clusterpb.Authority) (roots []byte) {
 	return roots
 }
 
-// isFresh reports whether the first certificate in a PEM file is in the first half of its lifetime.
-func isFresh(file []byte) bool {
-	block, _ := pem.Decode(file)
-	if block == nil {
-		return false
-	}
-	c, err := x509.ParseCertificate(block.Bytes)
-	return err == nil && time.Since(c.NotBefore) < time.Until(c.NotAfter)
+// isFresh reports whether a Secret has a certificate with its key, which is in the first half of its lifetime.
+func isFresh(data map[string][]byte) bool {
+	pair, err := tls.X509KeyPair(data[certificateKey], data[privateKey])
+	return err == nil && time.Since(pair.Leaf.NotBefore) < time.Until(pair.Leaf.NotAfter)
 }

@@ -35,8 +35,10 @@ const (
 	joinSuffix    = "-join"    // the Secret with the join tokens
 	secretsSuffix = "-secrets" // the Secret with the generated passwords
 	appSuffix     = "-app"     // the Secret for the application
+	nodesSuffix   = "-nodes"   // the Service with the names of the pods
 	primarySuffix = "-rw"      // the Service of the primary
 	standbySuffix = "-ro"      // the Service of the standbys
+	trialSuffix   = "-trial"   // a StatefulSet that exists only in a dry run
 )
 
 // The keys of the ConfigMaps, and of the Secret with the join tokens.
@@ -53,6 +55,13 @@ const (
 type values struct {
 	Replicas int               `yaml:"replicas"`
 	Volumes  map[string]string `yaml:"volumes"` // the size of each claim template
+
+	// Job names the first Job if it runs beside the tool that applies the chart, as with kubectl apply. The values then
+	// take effect only when it has accepted them. It is empty if the tool runs hooks, and so waits for that Job.
+	Job string `yaml:"job"`
+
+	Labels      map[string]string `yaml:"labels"` // of the objects that the first Job creates
+	Annotations map[string]string `yaml:"annotations"`
 
 	AcceptWeakerPromise bool `yaml:"acceptWeakerPromise"`
 
@@ -226,8 +235,9 @@ type wanted struct {
 	digest  string // changes with any of the above, and with the revision of the pods
 }
 
-// readWanted reads what Helm and the user have stored. revision is that of the pods.
-func (r *release) readWanted(ctx context.Context, revision string) (*wanted, error) {
+// readWanted reads what Helm and the user have stored. revision is that of the pods. It fails unless the first Job has
+// accepted those values.
+func (r *release) readWanted(ctx context.Context, s decide.State, revision string) (*wanted, error) {
 	stored, err := r.configMaps.get(ctx, r.name)
 	if err != nil {
 		return nil, err
@@ -235,6 +245,12 @@ func (r *release) readWanted(ctx context.Context, revision string) (*wanted, err
 	w := &wanted{secrets: map[string][]byte{}}
 	if err := yaml.Unmarshal([]byte(stored.Data[valuesKey]), &w.values); err != nil {
 		return nil, fmt.Errorf("the ConfigMap %s: %w", r.name, err)
+	}
+	switch phase, reason := s.Acceptance(w.Job); phase {
+	case decide.Failed:
+		return nil, refusef("%s", reason)
+	case decide.Waiting:
+		return nil, errors.New(reason)
 	}
 	inputs := []string{stored.Data[valuesKey], revision}
 	for _, name := range []string{r.name + secretsSuffix, w.ExistingSecret} {

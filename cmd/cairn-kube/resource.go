@@ -53,6 +53,34 @@ func (r resource[T]) patchIfUnchanged(ctx context.Context, read meta.Object, fie
 	})
 }
 
+// manifestOf returns an object without the fields that the API server has added.
+func manifestOf(object *unstructured.Unstructured) *unstructured.Unstructured {
+	manifest := object.DeepCopy()
+	delete(manifest.Object, "status")
+	delete(manifest.Object, "metadata")
+	manifest.SetName(object.GetName())
+	manifest.SetLabels(object.GetLabels())
+	manifest.SetAnnotations(object.GetAnnotations())
+	manifest.SetOwnerReferences(object.GetOwnerReferences())
+	return manifest
+}
+
+// recreate creates an object that was deleted. caller must differ between the processes that may do so at once: each
+// then fails rather than overwrite another's values.
+//
+// It uses a server-side apply, because a Role can limit that kind of creation to names. Afterwards it returns the
+// fields to their former managers. Otherwise the next Helm command that changes one would fail with a conflict.
+func recreate(
+	ctx context.Context, api dynamic.ResourceInterface, former *unstructured.Unstructured, caller string,
+) error {
+	_, err := api.Apply(ctx, former.GetName(), manifestOf(former), meta.ApplyOptions{FieldManager: caller})
+	if err != nil {
+		return err
+	}
+	managers := fields{"metadata": fields{"managedFields": former.GetManagedFields()}}
+	return resource[any]{api}.patch(ctx, former.GetName(), managers)
+}
+
 func ignoreNotFound(err error) error {
 	if apierrors.IsNotFound(err) {
 		return nil

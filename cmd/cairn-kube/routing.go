@@ -3,8 +3,10 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/http"
 	"time"
 
@@ -17,31 +19,37 @@ import (
 // the clients that a stale Service still sends to it.
 type routing struct {
 	*release
-	role      string    // as published
-	refreshed time.Time // when the role was published, or the Service was last checked; zero: the label is unknown
+	role      string    // as last read
+	checkedAt time.Time // when the Service and the label last matched that role; zero: they may not
 }
 
+// step acts at once on a new role. Otherwise it looks at the objects at an interval, because anyone may change them.
 func (r *routing) step(ctx context.Context) error {
 	role, _ := r.db.readRole(ctx) // without an agent the pod has no role, and the readiness probe reports the error
-	isNew := role != r.role || r.refreshed.IsZero()
-	// Kubernetes applies a claim while the promotion runs. Only a primary repeats it, because a promotion can be stale.
-	if isNew && decide.Leads(role) || role == decide.RolePrimary && time.Since(r.refreshed) > refreshInterval {
-		if err := r.claimService(ctx); err != nil {
-			return err
-		}
-		r.refreshed = time.Now()
-	}
-	if !isNew {
+	isNew := role != r.role || r.checkedAt.IsZero()
+	if !isNew && time.Since(r.checkedAt) < refreshInterval {
 		return nil
 	}
-	r.refreshed = time.Time{} // a request that fails may still take effect
-	labels := fields{roleLabel: orNull(role)}
-	if err := r.pods.patch(ctx, r.pod, fields{"metadata": fields{"labels": labels}}); err != nil {
+	r.role = role
+	r.checkedAt = time.Time{} // a request that fails may still take effect
+	var err error
+	// Kubernetes applies a claim while the promotion runs. Only a primary repeats it, because a promotion can be stale.
+	if isNew && decide.Leads(role) || role == decide.RolePrimary {
+		err = r.claimService(ctx)
+	}
+	if err := errors.Join(err, r.setLabel(ctx, role)); err != nil {
 		return err
 	}
-	r.role = role
-	r.refreshed = time.Now()
+	r.checkedAt = time.Now()
 	return nil
+}
+
+func (r *routing) setLabel(ctx context.Context, role string) error {
+	pod, err := r.pods.get(ctx, r.pod)
+	if err != nil || pod.Labels[roleLabel] == role {
+		return err
+	}
+	return r.pods.patch(ctx, r.pod, fields{"metadata": fields{"labels": fields{roleLabel: orNull(role)}}})
 }
 
 // claimService points the Service of the primary to this pod. Its selector names one pod, so it never has two
@@ -51,14 +59,18 @@ func (r *routing) step(ctx context.Context) error {
 // a late request of this one fails.
 func (r *routing) claimService(ctx context.Context) error {
 	service, err := r.services.get(ctx, r.name+primarySuffix)
-	if err != nil || service.Spec.Selector[apps.StatefulSetPodNameLabel] == r.pod {
+	if err != nil || maps.Equal(service.Spec.Selector, map[string]string{apps.StatefulSetPodNameLabel: r.pod}) {
 		return err
 	}
 	if role, err := r.db.readRole(ctx); !decide.Leads(role) {
 		return err
 	}
 	slog.Info("pointing the Service to this pod", "service", service.Name)
-	selector := fields{apps.StatefulSetPodNameLabel: r.pod}
+	selector := fields{}
+	for key := range service.Spec.Selector {
+		selector[key] = nil
+	}
+	selector[apps.StatefulSetPodNameLabel] = r.pod
 	return r.services.patchIfUnchanged(ctx, service, "spec", fields{"selector": selector})
 }
 

@@ -8,7 +8,6 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -39,19 +38,19 @@ func newSidecar() *cobra.Command {
 		go func() { _ = server.Serve(l) }() // returns when the server is closed
 		defer server.Close()
 
-		var loops sync.WaitGroup
+		loops := newTasks(r)
+		loops.start(ctx, "report its errors", refreshInterval, loops.report)
 		own := &ownPod{release: r, node: node, lastMember: time.Now()}
-		loops.Go(func() { repeat(ctx, "pod", time.Second, own.step) })
+		loops.start(ctx, "look after its pod", time.Second, own.step)
+		loops.start(ctx, "keep the objects of the release", repairInterval, newRepair(r).step)
 		m := &manager{release: r, node: node, lifetime: ctx}
-		loops.Go(func() {
-			repeat(ctx, "manager", refreshInterval, m.step)
-			m.stopDeclaring()
-		})
+		loops.start(ctx, "apply the release", refreshInterval, m.step)
 		if r.db.exists() {
 			routes := &routing{release: r}
-			loops.Go(func() { repeat(ctx, "routing", roleInterval, routes.step) })
+			loops.start(ctx, "update the Services", roleInterval, routes.step)
 		}
-		loops.Wait()
+		loops.running.Wait()
+		m.stopDeclaring()
 		return nil
 	})
 }
@@ -148,11 +147,20 @@ func (o *ownPod) step(ctx context.Context) error {
 	if time.Since(o.lastMember) < joinTime {
 		return nil
 	}
-	start, _, _, err := o.howToStart(ctx)
-	if err != nil || start != decide.Join {
+	start, _, state, err := o.howToStart(ctx)
+	if err != nil || start == decide.Resume {
+		return err
+	} else if start == decide.Join {
+		return o.replace(ctx, "the node needs a new join token")
+	}
+	var settings nodeSettings
+	if err := readYAML(nodeFile, &settings); err != nil {
 		return err
 	}
-	return o.replace(ctx, "the node needs a new join token")
+	if settings.BootstrapExpect > decide.Founders(state.Replicas) {
+		return o.replace(ctx, "the node waits for more founders than the release now has")
+	}
+	return nil
 }
 
 func (o *ownPod) replace(ctx context.Context, reason string) error {

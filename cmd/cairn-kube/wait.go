@@ -36,7 +36,7 @@ func (c *completion) step(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	w, err := c.readWanted(ctx, pods.Revision)
+	w, err := c.readWanted(ctx, s.State, pods.Revision)
 	if err != nil {
 		return err
 	}
@@ -81,7 +81,13 @@ func (c *completion) startOver(ctx context.Context, s storedState, w *wanted) er
 			s.Cluster, s.object.Name)
 	}
 	slog.Warn("all volumes are empty, so a new cluster restores the database", "lost_cluster", s.Cluster)
-	s.State = decide.State{Version: s.Version, Replicas: s.Replicas, Volumes: s.Volumes, Database: s.Database}
+	s.State = decide.State{
+		Version:  s.Version,
+		Replicas: s.Replicas,
+		Volumes:  s.Volumes,
+		Database: s.Database,
+		Accepted: s.Accepted,
+	}
 	if err := c.writeState(ctx, s); err != nil {
 		return err
 	}

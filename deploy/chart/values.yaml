@@ -1,13 +1,24 @@
-# The number of pods. The policy of the group, below, sets how many of them have a copy of the database.
+# The number of pods. One is enough to begin, and three survive the loss of one. The policy of the group, below, sets
+# how many of them have a copy of the database.
 replicas: 3
 # Allow an upgrade whose fewer pods or new policy weaken a promise, such as surviving the loss of a zone.
 acceptWeakerPromise: false
+
+# The start of all objects' names. The default is the name of the release. It cannot change after the installation.
+fullnameOverride: ""
+# The label app.kubernetes.io/name. The default is cairn.
+nameOverride: ""
+# For all objects and pods. Claims get neither, because Kubernetes cannot change their templates.
+commonLabels: {}
+commonAnnotations: {}
 
 image:
   registry: ghcr.io/cairndb
   # The default is cairn-NAME:VERSION for the database NAME, and cairn:VERSION without one.
   repository: ""
   tag: ""
+  # Pins the image, as in sha256:0123….
+  digest: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
@@ -24,6 +35,13 @@ database:
   # What the server requests. The memory is also its limit, for which it is sized.
   cpu: 1
   memory: 2Gi
+  # Adds to the resources of the server's container, such as {limits: {cpu: 4}}.
+  resources: {}
+  # Adds to containerSecurityContext. The image must know this user.
+  securityContext: {runAsUser: 999, runAsGroup: 999}
+  # More variables and mounts for that container. The volumes come from extraVolumes.
+  extraEnv: []
+  extraVolumeMounts: []
 
 node:
   # What the Cairn node requests. It sizes itself for this memory.
@@ -31,6 +49,28 @@ node:
   memory: 512Mi
   # More flags of cairn start, such as {auto-compaction-retention: 1h}.
   settings: {}
+  # Adds to the resources of the node's container. A node that reaches a limit for the CPU misses its heartbeats.
+  resources: {}
+  extraEnv: []
+
+# The container sidecar, the init container and the Jobs.
+sidecar:
+  resources:
+    requests: {cpu: 20m, memory: 64Mi}
+
+# The Services for clients. A client outside Kubernetes must find the name that it uses in the servers' certificates, so
+# add that name to cluster.groups.GROUP.settings.names.
+service:
+  type: ClusterIP
+  labels: {}
+  annotations: {}
+  # For the type LoadBalancer.
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
+  # For the types NodePort and LoadBalancer. Empty: Kubernetes chooses.
+  externalTrafficPolicy: ""
+  # The same keys, and nodePort, for single Services: {rw: {type: LoadBalancer}, ro: {}, sentinel: {}}.
+  overrides: {}
 
 # The sizes of each pod's volumes. They can grow if the class allows that.
 storage:
@@ -60,9 +100,9 @@ restore:
 # passwords of the users. The chart generates the passphrase and the passwords that it lacks.
 existingSecret: ""
 
-# The declaration of cairn apply. Its defaults are three copies, the first declaration in the database's profile (see
-# files/profiles), and with backup.url a weekly full and a daily incremental backup. The chart omits the group of a
-# database that does not run.
+# The declaration of cairn apply. Its defaults are three copies, or one with fewer than three pods, the first
+# declaration in the database's profile (see files/profiles), and with backup.url a weekly full and a daily incremental
+# backup. The chart omits the group of a database that does not run.
 cluster:
   version: 1
   groups:
@@ -83,8 +123,35 @@ separateMachines: true
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
-podAnnotations: {}
 clusterDomain: cluster.local
+
+# These apply to the pods of the StatefulSet, but not to the Jobs. The rules add to those of zones and separateMachines.
+podLabels: {}
+podAnnotations: {}
+affinity: {}
+topologySpreadConstraints: []
+extraContainers: []
+extraVolumes: []
+
+# Both meet the restricted Pod Security Standard. Set a key to null to remove it.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  # All containers are in this group, so the node can open the agent's socket. Without it, they must share one user.
+  fsGroup: 999
+  # With Always, the kubelet and then the agent change the mode of every file at each start.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+containerSecurityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+serviceAccount:
+  annotations: {}
+podDisruptionBudget:
+  enabled: true
 
 # Objects for the Prometheus Operator.
 monitoring:

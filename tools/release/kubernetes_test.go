@@ -29,6 +29,8 @@ func TestKubernetes(t *testing.T) {
 	}
 	page := readPage(t)
 	t.Run("postgres", func(t *testing.T) { testPostgresRelease(t, page) })
+	t.Run("growing", func(t *testing.T) { testGrowingRelease(t, page) })
+	t.Run("applied", func(t *testing.T) { testAppliedRelease(t, page) })
 	t.Run("valkey", func(t *testing.T) { testValkeyRelease(t, page) })
 	t.Run("plain", func(t *testing.T) { testPlainRelease(t, page) })
 	for block, unused := range page {
@@ -66,7 +68,7 @@ func testPostgresRelease(t *testing.T, page unusedBlocks) {
 	s := &shop{namespace: newNamespace(t, tag), page: page}
 	s.install()
 	var archived time.Time
-	for _, c := range []faultCase{
+	s.runCases(t, []faultCase{
 		{name: "drain", run: s.drain, pinned: true},
 		{name: "killed machine", run: s.killMachine},
 		{name: "cut link", run: s.cutLink, pinned: true},
@@ -83,12 +85,7 @@ func testPostgresRelease(t *testing.T, page unusedBlocks) {
 		{name: "new image", run: s.upgradeImage},
 		{name: "reinstall", run: s.reinstall},
 		{name: "all volumes lost", run: func() { s.loseAllVolumes(&archived) }, mayLose: &archived},
-	} {
-		if !t.Run(c.name, func(t *testing.T) { s.measure(t, c) }) {
-			break
-		}
-	}
-	t.Logf("\n| fault | writes | lost | on a former primary | longest pause |\n%s", strings.Join(s.table, "\n"))
+	})
 	if !t.Failed() && t.Run("clone", s.clone) {
 		t.Run("lost namespace", s.loseNamespace)
 	}
@@ -315,10 +312,7 @@ func (s *shop) changeValues() {
 func (s *shop) growVolumes() {
 	uids := s.uids("shop")
 	s.run(s.block(s.page, "storage.data=50Gi"))
-	sizes := s.run("kubectl get pvc data-shop-{0,1,2} -o 'jsonpath={.items[*].spec.resources.requests.storage}'")
-	if sizes != "50Gi 50Gi 50Gi" || s.uids("shop") != uids {
-		s.t.Errorf("got the sizes %s, want 50Gi with the same pods", sizes)
-	}
+	s.wantSizes("50Gi", uids)
 	s.wantRefusal(upgrade("shop", "storage.wal="), "neither gain nor lose")
 }
 

@@ -3,3 +3,4 @@ image: {tag: golden}
 database: {name: none}
 zones: false
 separateMachines: false
+podDisruptionBudget: {enabled: false}

@@ -8,13 +8,50 @@
 {{ $profile }}
 {{- end }}
 
+{{/* The name of the StatefulSet, with which the names of all other objects begin. */}}
+{{- define "cairn.name" -}}
+{{ .Values.fullnameOverride | default .Release.Name }}
+{{- end }}
+
+{{/*
+Empty if the tool runs the Jobs as hooks, before and after it applies the other objects. Otherwise, as with helm template
+and kubectl apply, a suffix that gives each set of values new Jobs. Only the tools that run hooks, such as Helm and
+Argo CD, tell the chart the kinds that the cluster has.
+*/}}
+{{- define "cairn.jobSuffix" -}}
+{{- if not (.Capabilities.APIVersions.Has "apps/v1/StatefulSet") -}}
+-{{ list .Values .Chart.Version | toJson | sha256sum | trunc 8 }}
+{{- end -}}
+{{- end }}
+
 {{/* Refuses the values that contradict each other, or the profile. */}}
 {{- define "cairn.check" -}}
 {{- $db := include "cairn.database" . | fromYaml -}}
 {{- $backup := .Values.backup.url -}}
 {{- $restore := .Values.restore -}}
-{{- if gt (len .Release.Name) 40 -}}
-  {{- fail "the name of the release may have at most 40 characters" -}}
+{{- $name := include "cairn.name" . -}}
+{{- if .Release.IsUpgrade -}}
+  {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items -}}
+    {{- $isOurs := eq (dig "annotations" "meta.helm.sh/release-name" "" .metadata) $.Release.Name -}}
+    {{- $former := dig "selector" "matchLabels" "cairndb.github.io/release" "" .spec -}}
+    {{- $isSameChart := eq (dig "labels" "cairndb.github.io/chart" $.Chart.Name .metadata) $.Chart.Name -}}
+    {{- if and $isOurs $isSameChart $former (ne $former $name) -}}
+      {{- fail (printf "fullnameOverride: the name %s cannot change, because the volumes have it too" $former) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- range concat (keys .Values.commonLabels) (keys .Values.podLabels) -}}
+  {{- if regexMatch "^(cairndb.github.io/.*|app.kubernetes.io/(name|instance|component))$" . -}}
+    {{- fail (printf "commonLabels and podLabels: the chart sets %s itself" .) -}}
+  {{- end -}}
+{{- end -}}
+{{- range keys .Values.service.overrides -}}
+  {{- if not (has . (include "cairn.services" $ | splitList ",")) -}}
+    {{- fail (printf "service.overrides: the release has no Service %s-%s" $name .) -}}
+  {{- end -}}
+{{- end -}}
+{{- if gt (len $name) 40 -}}
+  {{- fail "the name of the release may have at most 40 characters: shorten it, or set fullnameOverride" -}}
 {{- else if and (or $backup $restore.url) (not $db.backups) -}}
   {{- fail (printf "backup and restore: the database %s has no backups" .Values.database.name) -}}
 {{- else if and $db .Values.storage.wal (not (dig "pod" "wal_key" "" $db)) -}}
@@ -30,34 +67,58 @@
 
 {{/* The labels that select the pods of the StatefulSet. */}}
 {{- define "cairn.selector" -}}
-cairndb.github.io/release: {{ quote .Release.Name }}
+cairndb.github.io/release: {{ include "cairn.name" . | quote }}
 app.kubernetes.io/component: node
 {{- end }}
 
 {{/* The labels of all objects. They have no version, so that a new chart alone replaces no pod. */}}
 {{- define "cairn.labels" -}}
-app.kubernetes.io/name: cairn
+app.kubernetes.io/name: {{ .Values.nameOverride | default "cairn" | quote }}
 app.kubernetes.io/instance: {{ quote .Release.Name }}
+{{- with .Values.commonLabels }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}
 
-{{/* The name and the labels of an object. It takes a list of the root and the suffix of the name. */}}
+{{/*
+The labels and the annotations of an object. It takes a list of the root, and a dict that may have more of each under
+the keys labels and annotations.
+*/}}
+{{- define "cairn.marks" -}}
+{{- $root := first . -}}
+{{- $more := last . -}}
+labels:
+  {{- merge (dict) ($more.labels | default dict) (include "cairn.labels" $root | fromYaml) | toYaml | nindent 2 }}
+{{- with merge (dict) ($more.annotations | default dict) $root.Values.commonAnnotations }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* The metadata of an object. It takes a list of the root, the suffix of the name, and optionally such a dict. */}}
 {{- define "cairn.metadata" -}}
 {{- $root := first . -}}
-name: {{ print $root.Release.Name (last .) | quote }}
+name: {{ print (include "cairn.name" $root) (index . 1) | quote }}
 namespace: {{ quote $root.Release.Namespace }}
-labels:
-  {{- include "cairn.labels" $root | nindent 2 }}
+{{ include "cairn.marks" (list $root (index (append . dict) 2)) }}
+{{- end }}
+
+{{/* The suffixes of the database's Services for clients, separated by commas. */}}
+{{- define "cairn.services" -}}
+{{- with include "cairn.database" . | fromYaml -}}
+{{ concat (list "rw" "ro") (keys (.ports | default dict) | sortAlpha) | join "," }}
+{{- end -}}
 {{- end }}
 
 {{/* The DNS name below which each pod has its own. */}}
 {{- define "cairn.domain" -}}
-{{ .Release.Name }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{ include "cairn.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
 {{/* The DNS names of a Service, separated by commas. It takes a list of the root and the suffix of the name. */}}
 {{- define "cairn.hosts" -}}
 {{- $root := first . -}}
-{{- $name := print $root.Release.Name (last .) -}}
+{{- $name := print (include "cairn.name" $root) (last .) -}}
 {{- $qualified := print $name "." $root.Release.Namespace -}}
 {{ $name }},{{ $qualified }},{{ $qualified }}.svc,{{ $qualified }}.svc.{{ $root.Values.clusterDomain }}
 {{- end }}
@@ -70,27 +131,20 @@ labels:
   {{- $repository = print "cairn-" .name -}}
   {{- with get $.Values.database.versions .name }}{{ $tag = print $tag "-" . }}{{ end -}}
 {{- end -}}
-image: {{ .Values.image.registry }}/{{ .Values.image.repository | default $repository }}:{{ .Values.image.tag | default $tag }}
+{{- $version := .Values.image.tag | default $tag -}}
+{{- with .Values.image.digest }}{{ $version = print $version "@" . }}{{ end -}}
+image: {{ .Values.image.registry }}/{{ .Values.image.repository | default $repository }}:{{ $version }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
-{{- end }}
-
-{{/* The part of the restricted Pod Security Standard that each container has to state. */}}
-{{- define "cairn.restricted" -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: true
-capabilities: {drop: [ALL]}
 {{- end }}
 
 {{/* What all containers of cairn-kube have in common. It ends within the list env. */}}
 {{- define "cairn.kube" -}}
 {{ include "cairn.image" . }}
-securityContext:
-  {{- include "cairn.restricted" . | nindent 2 }}
-resources:
-  requests: {cpu: 20m, memory: 64Mi}
+securityContext: {{ toJson .Values.containerSecurityContext }}
+resources: {{ toJson .Values.sidecar.resources }}
 env:
-  - {name: RELEASE, value: {{ .Release.Name | quote }}}
+  - {name: RELEASE, value: {{ include "cairn.name" . | quote }}}
   - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
   - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
@@ -102,15 +156,7 @@ env:
 {{/* What the specs of all pods have in common. */}}
 {{- define "cairn.pod" -}}
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  # All containers are in the group of the database, so the node can open the agent's socket.
-  fsGroup: 999
-  # Otherwise each start would open the store and the data directory to that group.
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
+securityContext: {{ toJson .Values.podSecurityContext }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets: {{ toJson . }}
 {{- end }}
@@ -148,7 +194,17 @@ wal: {{ . }}
 
 {{/* The values of cairn-kube. See the type values in cmd/cairn-kube. */}}
 {{- define "cairn.values" -}}
+{{- $name := include "cairn.name" . -}}
 replicas: {{ .Values.replicas }}
+{{- with include "cairn.jobSuffix" . }}
+job: {{ $name }}-prepare{{ . }}
+{{- end }}
+{{- with .Values.commonLabels }}
+labels: {{ toJson . }}
+{{- end }}
+{{- with .Values.commonAnnotations }}
+annotations: {{ toJson . }}
+{{- end }}
 {{- if .Values.acceptWeakerPromise }}
 acceptWeakerPromise: true
 {{- end }}
@@ -160,7 +216,7 @@ declaration: |
 {{- if $db }}
 app: {{ .Values.database.app | quote }}
 names:
-  {{- range concat (list "rw" "ro") (keys ($db.ports | default dict) | sortAlpha) }}
+  {{- range include "cairn.services" . | splitList "," }}
   {{- include "cairn.hosts" (list $ (print "-" .)) | splitList "," | toYaml | nindent 2 }}
   {{- end }}
 backup: {{ .Values.backup.url | quote }}
@@ -169,10 +225,10 @@ existingSecret: {{ .Values.existingSecret | quote }}
 {{- end }}
 clients:
   {{- if not $db }}
-  - {secret: {{ .Release.Name }}-app, user: app, role: readwrite}
+  - {secret: {{ $name }}-app, user: app, role: readwrite}
   {{- end }}
   {{- if .Values.monitoring.podMonitor }}
-  - {secret: {{ .Release.Name }}-metrics, user: prometheus, role: viewer}
+  - {secret: {{ $name }}-metrics, user: prometheus, role: viewer}
   {{- end }}
 bake: {{ .Values.rollout.bake }}
 deadline: {{ .Values.rollout.deadline }}

@@ -1,4 +1,4 @@
-{{- $name := .Release.Name -}}
+{{- $name := include "cairn.name" . -}}
 {{- if .Values.monitoring.podMonitor -}}
 # The certificate with which Prometheus scrapes the nodes. The manager fills it in.
 apiVersion: v1
@@ -9,10 +9,7 @@ metadata:
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  {{- include "cairn.metadata" (list . "") | nindent 2 }}
-    {{- range $key, $value := .Values.monitoring.labels }}
-    {{ $key }}: {{ quote $value }}
-    {{- end }}
+  {{- include "cairn.metadata" (list . "" .Values.monitoring) | nindent 2 }}
 spec:
   selector:
     matchLabels:
@@ -43,10 +40,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  {{- include "cairn.metadata" (list . "") | nindent 2 }}
-    {{- range $key, $value := .Values.monitoring.labels }}
-    {{ $key }}: {{ quote $value }}
-    {{- end }}
+  {{- include "cairn.metadata" (list . "" .Values.monitoring) | nindent 2 }}
 spec:
   {{- .Files.Get "files/alerts.yaml" | trim | nindent 2 }}
 {{- end }}

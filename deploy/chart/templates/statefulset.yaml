@@ -1,16 +1,21 @@
 {{- $domain := include "cairn.domain" . -}}
 {{- $db := include "cairn.database" . | fromYaml -}}
 {{- $pod := $db.pod | default dict -}}
-{{- $annotations := .Values.podAnnotations | default dict -}}
+{{- $name := include "cairn.name" . -}}
+{{- $selector := include "cairn.selector" . | fromYaml -}}
 {{- $wal := and $db .Values.storage.wal -}}
 {{- include "cairn.check" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  {{- include "cairn.metadata" (list . "") | nindent 2 }}
+  {{- include "cairn.metadata" (list . "" (dict "labels" (dict "cairndb.github.io/chart" .Chart.Name))) | nindent 2 }}
 spec:
+  {{- if include "cairn.jobSuffix" . }}
+  # The first Job sets the number of pods, so that none is removed before its node has left the cluster.
+  {{- else }}
   replicas: {{ .Values.replicas }}
-  serviceName: {{ .Release.Name }}-nodes
+  {{- end }}
+  serviceName: {{ $name }}-nodes
   # No node is ready without a quorum, so none may wait for another.
   podManagementPolicy: Parallel
   # Cairn replaces the pods, in its own order and under its gates.
@@ -20,34 +25,35 @@ spec:
       {{- include "cairn.selector" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "cairn.labels" . | nindent 8 }}
-        {{- include "cairn.selector" . | nindent 8 }}
-      annotations:
-        {{- merge (dict "kubectl.kubernetes.io/default-container" "cairn") $annotations | toYaml | nindent 8 }}
+      {{- $labels := merge (dict) $selector .Values.podLabels }}
+      {{- $annotations := merge (dict) .Values.podAnnotations (dict "kubectl.kubernetes.io/default-container" "cairn") }}
+      {{- include "cairn.marks" (list . (dict "labels" $labels "annotations" $annotations)) | nindent 6 }}
     spec:
       {{- include "cairn.pod" . | nindent 6 }}
-      serviceAccountName: {{ quote .Release.Name }}
+      serviceAccountName: {{ quote $name }}
       automountServiceAccountToken: false
       # A node hands over its leaders and stops within 60 seconds. The database may then have to save its data.
       terminationGracePeriodSeconds: {{ add 70 ($pod.stop_seconds | default 0) }}
+      {{- $affinity := deepCopy .Values.affinity }}
+      {{- $ourPods := dict "matchLabels" $selector }}
       {{- if .Values.separateMachines }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  {{- include "cairn.selector" . | nindent 18 }}
+        {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+        {{- $anti := $affinity.podAntiAffinity | default dict }}
+        {{- $rule := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $ourPods }}
+        {{- $_ := set $affinity "podAntiAffinity" (set $anti $required (append (get $anti $required | default list) $rule)) }}
       {{- end }}
-      {{- if .Values.zones }}
+      {{- with $affinity }}
+      affinity:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- $spread := .Values.topologySpreadConstraints }}
+      {{- $zone := dict "topologyKey" "topology.kubernetes.io/zone" "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" }}
+      {{- $addsZone := .Values.zones }}
+      {{- range $spread }}{{ if eq .topologyKey $zone.topologyKey }}{{ $addsZone = false }}{{ end }}{{ end }}
+      {{- if $addsZone }}{{ $spread = append $spread (set $zone "labelSelector" $ourPods) }}{{ end }}
+      {{- with $spread }}
       topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              {{- include "cairn.selector" . | nindent 14 }}
+        {{- toYaml . | nindent 8 }}
       {{- end }}
       initContainers:
         - name: init
@@ -100,8 +106,9 @@ spec:
             - --name=$(POD)
             - --advertise=$(POD).{{ $domain }}:7400
             - --san={{ include "cairn.hosts" (list . "") }}
-            - --join={{ range until 3 }}{{ if . }},{{ end }}{{ $.Release.Name }}-{{ . }}.{{ $domain }}:7400{{ end }}
+            - --join={{ range until 3 }}{{ if . }},{{ end }}{{ $name }}-{{ . }}.{{ $domain }}:7400{{ end }}
             - --restart-command=cairn-kube restart
+            - --warnings-file=/run/cairn/warnings.json
             {{- if $db }}
             - --agent=group={{ $db.group }},socket=/var/lib/cairn-data/{{ $db.name }}/agent.sock,endpoint=$(POD).{{ $domain }}:{{ $db.port }}
             {{- end }}
@@ -113,6 +120,9 @@ spec:
             # Commands of kubectl exec connect as admin.
             - {name: CAIRN_HOST, value: /var/lib/cairn/store}
             - {name: GOMEMLIMIT, valueFrom: {resourceFieldRef: {resource: requests.memory}}}
+            {{- range .Values.node.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
           ports:
             - {name: cairn, containerPort: 7400}
           # /livez does not depend on other nodes, so the loss of a quorum restarts no pod.
@@ -126,11 +136,10 @@ spec:
             timeoutSeconds: 5
             # A node does not answer while it waits up to a minute for its pod to be replaced.
             failureThreshold: 12
-          # There is no limit for the CPU, because a throttled node misses its heartbeats.
-          resources:
-            requests: {cpu: {{ .Values.node.cpu | quote }}, memory: {{ .Values.node.memory }}}
-          securityContext:
-            {{- include "cairn.restricted" . | nindent 12 }}
+          # By default there is no limit for the CPU, because a throttled node misses its heartbeats.
+          {{- $requests := pick .Values.node "cpu" "memory" }}
+          resources: {{ merge (deepCopy .Values.node.resources) (dict "requests" $requests) | toJson }}
+          securityContext: {{ toJson .Values.containerSecurityContext }}
           volumeMounts:
             - {name: store, mountPath: /var/lib/cairn}
             - {name: run, mountPath: /run/cairn}
@@ -138,26 +147,34 @@ spec:
             - {name: data, mountPath: /var/lib/cairn-data, readOnly: true}
             {{- end }}
         {{- if $db }}
-        {{- $size := .Values.database }}
+        {{- $server := .Values.database }}
         # An administrator of the database may be able to run any program in this container. It must therefore see
         # neither the node's store, nor a join token, nor the token for Kubernetes. It has no liveness probe, because
         # the agent knows better than the kubelet when a server must restart.
         - name: {{ $db.name }}
           {{- include "cairn.image" . | nindent 10 }}
-          args: [cairn-{{ $db.name }}, run, --socket-group, "999", /etc/cairn/{{ $db.name }}.yaml]
+          args:
+            - cairn-{{ $db.name }}
+            - run
+            {{- if hasKey .Values.podSecurityContext "fsGroup" }}
+            - --socket-group={{ int64 .Values.podSecurityContext.fsGroup }}
+            {{- end }}
+            - --print-server-logs
+            - /etc/cairn/{{ $db.name }}.yaml
+          {{- with $server.extraEnv }}
+          env: {{ toJson . }}
+          {{- end }}
           ports:
             - {name: database, containerPort: {{ $db.port }}}
             - {name: agent, containerPort: {{ $db.http_port }}}
-            {{- range $name, $port := $db.ports }}
-            - {name: {{ $name }}, containerPort: {{ $port }}}
+            {{- range $portName, $port := $db.ports }}
+            - {name: {{ $portName }}, containerPort: {{ $port }}}
             {{- end }}
-          resources:
-            requests: {cpu: {{ $size.cpu | quote }}, memory: {{ $size.memory }}}
-            limits: {memory: {{ $size.memory }}}
-          securityContext:
-            runAsUser: 999
-            runAsGroup: 999
-            {{- include "cairn.restricted" . | nindent 12 }}
+          {{- $resources := dict "requests" (pick $server "cpu" "memory") "limits" (pick $server "memory") }}
+          resources: {{ merge (deepCopy $server.resources) $resources | toJson }}
+          {{- $security := deepCopy .Values.containerSecurityContext }}
+          {{- range $key, $value := $server.securityContext }}{{ $_ := set $security $key $value }}{{ end }}
+          securityContext: {{ toJson $security }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/cairn-data}
             {{- if $wal }}
@@ -170,6 +187,9 @@ spec:
             - {name: tmp, mountPath: /tmp}
             {{- if $pod.shared_memory }}
             - {name: shared-memory, mountPath: /dev/shm}
+            {{- end }}
+            {{- range $server.extraVolumeMounts }}
+            - {{ toJson . }}
             {{- end }}
         {{- end }}
         - name: sidecar
@@ -185,6 +205,9 @@ spec:
             - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount}
             - {name: store, mountPath: /var/lib/cairn}
             - {name: run, mountPath: /run/cairn}
+        {{- range .Values.extraContainers }}
+        - {{ toJson . }}
+        {{- end }}
       volumes:
         - {name: run, emptyDir: {medium: Memory}}
         - name: account
@@ -202,14 +225,17 @@ spec:
         {{- if .Values.backup.ca }}
         - name: backup-ca
           configMap:
-            name: {{ quote .Release.Name }}
+            name: {{ quote $name }}
             items: [{key: backup-ca.crt, path: ca.crt}]
         {{- end }}
         {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
   # The store has its own volume, so that a full database does not stop the node.
   volumeClaimTemplates:
-    {{- range $name, $size := include "cairn.volumes" . | fromYaml }}
-    - metadata: {name: {{ $name }}}
+    {{- range $volume, $size := include "cairn.volumes" . | fromYaml }}
+    - metadata: {name: {{ $volume }}}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with $.Values.storage.class }}
@@ -218,6 +244,7 @@ spec:
         resources:
           requests: {storage: {{ $size }}}
     {{- end }}
+{{- if .Values.podDisruptionBudget.enabled }}
 ---
 # A range has three replicas, however many pods there are, and can spare one.
 apiVersion: policy/v1
@@ -229,3 +256,4 @@ spec:
   selector:
     matchLabels:
       {{- include "cairn.selector" . | nindent 6 }}
+{{- end }}

@@ -3,6 +3,7 @@
 //
 //	start.go    how a pod starts its node, and which pod may join
 //	ready.go    whether a pod is ready
+//	grow.go     what differs for a release that is small, or grows
 //	replace.go  which pods and nodes are replaced or removed
 //	restore.go  whether a Helm command fits the database that exists
 //	verdict.go  when a Helm command has succeeded or failed
@@ -34,6 +35,10 @@ type State struct {
 	// CloneOf is the repository that the pods were reading as a clone when the state was found to be lost. Unlike
 	// Restored, it does not prove that the data came from there.
 	CloneOf string `yaml:"cloneOf,omitempty"`
+
+	// Accepted names the last Job that has accepted its values without being a hook. Refused is about a later one.
+	Accepted string  `yaml:"accepted,omitempty"`
+	Refused  Outcome `yaml:"refused,omitempty"`
 
 	// Admission is why no pod may join now. It is empty if none waits.
 	Admission string `yaml:"admission,omitempty"`

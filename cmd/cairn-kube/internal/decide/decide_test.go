@@ -61,8 +61,10 @@ func TestHowToStart(t *testing.T) {
 		state   State
 		want    Start
 	}{
-		"founder":                      {2, nil, State{}, Bootstrap},
-		"fourth pod of a new cluster":  {3, nil, State{}, Join},
+		"founder":                      {2, nil, State{Replicas: 3}, Bootstrap},
+		"only pod":                     {0, nil, State{Replicas: 1}, Bootstrap},
+		"second of two pods":           {1, nil, State{Replicas: 2}, Join},
+		"fourth pod of a new cluster":  {3, nil, State{Replicas: 4}, Join},
 		"empty volume of a founder":    {0, nil, running, Join},
 		"member":                       {0, &Member{"c1", 1}, running, Resume},
 		"member whose state was lost":  {0, &Member{"c1", 1}, State{}, Resume},
@@ -262,6 +264,46 @@ func TestSuccessNeedsEveryResult(t *testing.T) {
 			t.Fatalf("got %s (%s), want success: %t", phase, reason, want)
 		}
 	})
+}
+
+func TestMoreCopiesWaitForTheirPods(t *testing.T) {
+	nodes := members(3)
+	for _, n := range nodes {
+		n.Agents = []*metapb.StorageAgent{{Group: "pg"}}
+	}
+	pods := readyPods(3, "a")
+	wantReason(t, "growth", WhyNotDeclare("pg", Copies{1, 3}, pods, nodes[:2]), "2 have joined")
+	wantReason(t, "all have joined", WhyNotDeclare("pg", Copies{1, 3}, pods, nodes), "")
+	wantReason(t, "a node is lost", WhyNotDeclare("pg", Copies{3, 3}, pods, nodes[:2]), "")
+	wantReason(t, "too few pods", WhyNotDeclare("pg", Copies{3, 5}, pods, nodes), "")
+	wantReason(t, "new database", WhyNotDeclare("pg", Copies{0, 3}, pods, nodes[:2]), "")
+}
+
+func TestOnlyReleaseWithoutSpareVoteRestartsWithDowntime(t *testing.T) {
+	for name, c := range map[string]struct {
+		pods   int
+		policy *metapb.PlacementPolicy
+		want   bool
+	}{
+		"one pod":          {1, nil, true},
+		"no database":      {3, nil, false},
+		"one copy":         {3, &metapb.PlacementPolicy{Replicas: 1}, true},
+		"three copies":     {3, &metapb.PlacementPolicy{Replicas: 3}, false},
+		"two with witness": {3, &metapb.PlacementPolicy{Replicas: 2, Witnesses: 1}, false},
+	} {
+		if got := RestartNeedsDowntime(readyPods(c.pods, "a"), c.policy); got != c.want {
+			t.Errorf("%s: got %t, want %t", name, got, c.want)
+		}
+	}
+}
+
+func TestValuesWaitForTheirJobUnlessItIsAHook(t *testing.T) {
+	s := State{Accepted: "a", Refused: Outcome{About: "b", Phase: Failed, Reason: "too few pods"}}
+	for job, want := range map[string]Phase{"": Done, "a": Done, "b": Failed, "c": Waiting} {
+		if got, reason := s.Acceptance(job); got != want {
+			t.Errorf("Job %q: got %s (%s), want %s", job, got, reason, want)
+		}
+	}
 }
 
 func TestRestoreThatHadNoEffectIsNoticed(t *testing.T) {

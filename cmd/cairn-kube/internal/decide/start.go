@@ -11,9 +11,15 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// Founders is the number of pods that create a cluster together. They are those with the lowest ordinals, so there
-// cannot be two such sets.
-const Founders = 3
+// Founders returns how many of a release's pods create the cluster together, and by default have a copy of the
+// database. They are those with the lowest ordinals. Every such set includes the first pod, so there cannot be two
+// clusters.
+func Founders(replicas int) int {
+	if replicas < 3 {
+		return 1
+	}
+	return 3
+}
 
 // Member identifies the node of a store.
 type Member struct {
@@ -38,7 +44,7 @@ func HowToStart(ordinal int, m *Member, s State) Start {
 		return Resume // the cluster has just been created, or the state was deleted
 	case m != nil && m.Cluster == s.Cluster && !slices.Contains(s.Removed, m.Node):
 		return Resume
-	case s.Cluster == "" && ordinal < Founders:
+	case s.Cluster == "" && ordinal < Founders(s.Replicas):
 		return Bootstrap
 	}
 	return Join

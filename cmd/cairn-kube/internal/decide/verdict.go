@@ -22,6 +22,20 @@ func Verdict(s State, pods Pods, digest string) (Phase, string) {
 	return Done, ""
 }
 
+// Acceptance returns Done if values may take effect, and otherwise the reason. job names the Job that checks them. It
+// is empty if that Job is a hook, because the values then exist only after its success.
+func (s State) Acceptance(job string) (Phase, string) {
+	switch {
+	case job == "" || job == s.Accepted:
+		return Done, ""
+	case s.Refused.Is(job, Failed):
+		return Failed, s.Refused.Reason + "; the Job " + job + " has refused the values: apply others, " +
+			"or delete it and apply the same"
+	}
+	return Waiting, "the Job " + job + " has not accepted the values yet: read its log; " +
+		"if it has ended, delete it, and apply the chart again"
+}
+
 func withProblem(pods Pods) string {
 	if why := pods.whyNotReady(); why != "" {
 		return "; " + why
