@@ -67,6 +67,15 @@ func (m *machine) follow(heading string, replacements ...string) string {
 	return m.runLogged("cd /root\n" + commands)
 }
 
+// awaitOutage waits until the node has noticed that it lacks a quorum, as it has long before an operator arrives.
+func (m *machine) awaitOutage(db database, client string) {
+	m.t.Helper()
+	if _, err := output(m.shell(client + fmt.Sprintf(db.add, "0"))); err == nil {
+		m.t.Fatal("the database accepts a write without a quorum")
+	}
+	m.retry("journalctl --unit cairn | grep 'heartbeat failed'")
+}
+
 // TestWayOutServesFromOneMachine loses the primary and one more machine, which both return later.
 func TestWayOutServesFromOneMachine(t *testing.T) {
 	forEachDatabase(t, "alone", func(l *lan, db database) {
@@ -79,9 +88,7 @@ func TestWayOutServesFromOneMachine(t *testing.T) {
 		for _, m := range lost {
 			m.powerOff()
 		}
-		if _, err := output(survivor.shell(client + fmt.Sprintf(db.add, "0"))); err == nil {
-			l.t.Fatal("the database accepts a write without a quorum")
-		}
+		survivor.awaitOutage(db, client)
 
 		began := time.Now()
 		survivor.follow(stepRecover, names...)
@@ -115,6 +122,7 @@ func TestWayOutPromotesSecondMachine(t *testing.T) {
 		first.retry(client + fmt.Sprintf(db.add, "1"))
 		second.retry(db.listLocally + " | grep -x 1")
 		first.powerOff()
+		second.awaitOutage(db, client)
 
 		second.follow(stepRecover, "db2,db3", "db1 --yes-they-are-down db1")
 		second.retry(client + fmt.Sprintf(db.add, "2"))
