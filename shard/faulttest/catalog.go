@@ -207,7 +207,7 @@ func catalog(cfg Config) []fault {
 		name:    "switchover/leader",
 		impact:  impact{planned: true, maxOutage: cfg.MaxOutage},
 		hurried: true,
-		inject:  (*scene).switchOver,
+		inject:  func(s *scene) { s.switchOver(switchovers) },
 
 		keepsProcesses: true,
 	}}

@@ -69,6 +69,12 @@ type Config struct {
 	NodeFlags []string
 	// Select is a regular expression that limits the faults to those whose names match it. The default is all.
 	Select string
+	// Sequence lists the names of the faults to run, in order. A name may be repeated. The default is all faults.
+	// In a sequence, a switchover is a single hand-over, and the clients keep their pauses.
+	Sequence []string
+	// Around lets a test watch its own applications. It is called in the subtest of each fault, and must call play,
+	// which returns when the cluster has recovered.
+	Around func(t *testing.T, fault string, machines []Machine, play func())
 	// Chores are run alone, and together with faults. They replace the plain faults.
 	Chores []Chore
 	// Pairs is a number of faults that each combine two random ones. They replace the plain faults. Seed chooses them,
@@ -165,7 +171,27 @@ func newRunner(t *testing.T, cfg Config) (*runner, []fault) {
 	if len(faults) == 0 {
 		t.Fatalf("faulttest: Config.Select: no fault matches %q", cfg.Select)
 	}
+	if cfg.Sequence != nil {
+		faults = inSequence(t, faults, cfg.Sequence)
+	}
 	return &runner{t: t, cfg: cfg, noNetwork: testnet.Check(), noDevices: loopdisk.Check()}, faults
+}
+
+func inSequence(t *testing.T, faults []fault, names []string) (sequence []fault) {
+	t.Helper()
+	for _, name := range names {
+		i := slices.IndexFunc(faults, func(f fault) bool { return f.name == name })
+		if i < 0 {
+			t.Fatalf("faulttest: Config.Sequence: there is no fault %q", name)
+		}
+		f := faults[i]
+		if f.hurried {
+			f.hurried = false
+			f.inject = func(s *scene) { s.switchOver(1) }
+		}
+		sequence = append(sequence, f)
+	}
+	return sequence
 }
 
 func (cfg *Config) setDefaults() {
@@ -174,6 +200,9 @@ func (cfg *Config) setDefaults() {
 	cfg.MaxHangOutage = cmp.Or(cfg.MaxHangOutage, cfg.MaxOutage)
 	cfg.Pause = cmp.Or(cfg.Pause, defaultPause)
 	cfg.Shards = cmp.Or(cfg.Shards, 1)
+	if cfg.Around == nil {
+		cfg.Around = func(_ *testing.T, _ string, _ []Machine, play func()) { play() }
+	}
 	if cfg.Sites == nil {
 		cfg.Sites = []int{1, 1, 1}
 	}
@@ -216,7 +245,9 @@ func (r *runner) playAndJudge(t *testing.T, f fault) Result {
 		t.Fatal("start the cluster:", r.startErr)
 	}
 	c := r.cluster
-	result, err := c.play(t.Context(), f)
+	var result Result
+	var err error
+	r.cfg.Around(t, f.name, c.public(), func() { result, err = c.play(t.Context(), f) })
 	if reason, ok := errors.AsType[inapplicable](err); ok {
 		t.Skip(reason)
 	}

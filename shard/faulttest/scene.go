@@ -327,8 +327,8 @@ func (s *scene) leaveStaleCopies() {
 	s.start(append(stale, s.witnesses...))
 }
 
-func (s *scene) switchOver() {
-	for current, i := s.layout, 0; i < switchovers && s.err == nil; i++ {
+func (s *scene) switchOver(times int) {
+	for current, i := s.layout, 0; i < times && s.err == nil; i++ {
 		from := current.leader
 		s.log.Info("switchover begins", "from", from.Name)
 		if s.cairn == nil {
