@@ -10,6 +10,7 @@
 //   - The remedy for a script that does not end (script.go), and the tests whether a server could lead (inspect.go).
 //   - The settings, users and certificates of the servers (settings.go).
 //   - Answers to the discovery commands of Sentinel, so that applications need no change (sentinel.go).
+//   - The disconnection of waiting workers before a switchover (drain.go).
 package valkey
 
 import (

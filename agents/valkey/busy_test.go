@@ -156,7 +156,7 @@ func TestSleepingServersAreNotKilled(t *testing.T) {
 	c.wantUndisturbed(primary, func() { c.others(primary)[0].agent("cli", "--", "debug", "sleep", "8") })
 	pids := primary.pids("valkey/0/server.pid")
 	primary.MayFailOver()
-	_, _ = primary.tryAgent("cli", "--", "debug", "sleep", "15") // the module closes the connection
+	_, _ = primary.tryAgent("cli", "--", "debug", "sleep", "15") // the server is demoted meanwhile
 	if c.settle(0) == primary || !slices.Equal(primary.pids("valkey/0/server.pid"), pids) {
 		t.Error("the server is still the primary, or was restarted")
 	}
@@ -173,11 +173,7 @@ func TestEndlessWriteEndsInFailoverEvenIfItIsRepeated(t *testing.T) {
 	c.MayReportLoss()
 	for attempt := range *endlessWrites {
 		began, epoch := time.Now(), primary.report(0).Epoch
-		go func(m *machine) {
-			for rig.Contains(fmt.Sprint(m.doSlowly("EVAL", longWrite, 0, 1e9)), "NOREPLICAS") == nil {
-				rig.Sleep(t.Context(), time.Millisecond)
-			}
-		}(primary)
+		go func(m *machine) { _ = m.doSlowly("EVAL", longWrite, 0, 1e9) }(primary)
 		c.AwaitWithin(2*patience<<attempt, "the next primary", func() error {
 			for _, m := range c.machines {
 				if r := m.report(0); r.State == health.StatePrimary && r.Epoch > epoch {

@@ -170,10 +170,16 @@ func (c *cluster) startProgram(interpreter, file, variant string) client {
 	}
 	cmd.Env = append(os.Environ(), "NODE_PATH="+clientsDir+"/node_modules")
 	cmd.Stderr = os.Stderr
+	send, err := pipeRequests(cmd)
+	c.Must(errors.Join(err, cmd.Start()))
+	c.Cleanup(func() { _ = cmd.Wait() }) // the end of the test has killed it
+	return send
+}
+
+// pipeRequests returns the client of a program that the caller then starts.
+func pipeRequests(cmd *exec.Cmd) (client, error) {
 	input, inputErr := cmd.StdinPipe()
 	output, outputErr := cmd.StdoutPipe()
-	c.Must(errors.Join(inputErr, outputErr, cmd.Start()))
-	c.Cleanup(func() { _ = cmd.Wait() }) // the end of the test has killed it
 	lines := bufio.NewScanner(output)
 	return func(request ...string) (string, error) {
 		if _, err := fmt.Fprintln(input, strings.Join(request, " ")); err != nil || !lines.Scan() {
@@ -183,7 +189,7 @@ func (c *cluster) startProgram(interpreter, file, variant string) client {
 			return result, nil
 		}
 		return "", errors.New(lines.Text())
-	}
+	}, errors.Join(inputErr, outputErr)
 }
 
 // checkLists fails unless the primary has equal lists, with each acknowledged write whose number is above safeAfter.

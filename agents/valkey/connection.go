@@ -46,7 +46,7 @@ func connect(address string, logins func() ([]login, error)) *connection {
 }
 
 // do sends a command. If an open connection turns out to be broken, do sends the command again on a new one, so the
-// command must be idempotent. The module closes all connections after a demotion.
+// command must be idempotent.
 func (c *connection) do(ctx context.Context, command string, args ...any) (any, error) {
 	if c.throughModule {
 		command, args = "CAIRN.DO", append([]any{command}, args...)

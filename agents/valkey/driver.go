@@ -176,7 +176,7 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		}
 	}
 	if !d.guard.Load().since.IsZero() {
-		const text = "after repeated failovers, the primary refuses writes until a replica is online, or for up to "
+		const text = "after repeated failovers, the primary delays writes until a replica is online, or for up to "
 		o.Conditions = o.Conditions.With("awaits-replica", shard.Notice, text+guardDuringSync.String())
 	}
 	refusesWithoutSnapshot := d.machine.settings.Load().normal.parameters["stop-writes-on-bgsave-error"] == "yes"

@@ -13,10 +13,9 @@ import (
 //
 // After repeated failovers, Cairn calls Confirm before the first lease, so that a replica follows before a client can
 // bring this primary down too. But without a lease, the module holds new replicas like all other clients. So the agent
-// declines that call, and lets the server refuse writes until a replica is online. A script that cannot write can
-// always be killed.
-
-const minReplicas = "min-replicas-to-write"
+// declines that call, and lets the module delay writes until a replica is online. A script that cannot write can
+// always be killed. The parameter min-replicas-to-write would refuse the writes instead, and its error ends the workers
+// of Celery and RQ.
 
 var errNeedsLease = errors.New("replicas can connect only when the lease has arrived")
 
@@ -38,17 +37,19 @@ func (a *Agent) Confirm(ctx context.Context, c shard.Copy) error {
 	return a.Storage.Confirm(ctx, c)
 }
 
-// raiseGuard does nothing if the operator's settings already demand a replica, or if it has been called in this epoch.
+// raiseGuard does nothing if it has succeeded in this epoch. The module lowers the guard at a demotion.
 func (d *driver) raiseGuard(ctx context.Context, e shard.Epoch) error {
 	if err := d.updating.Acquire(ctx, 1); err != nil {
 		return err
 	}
 	defer d.updating.Release(1)
-	if d.guard.Load().epoch != e || d.machine.settings.Load().normal.parameters[minReplicas] != "0" {
+	if d.guard.Load().epoch != e {
 		return nil
 	}
-	d.guard.Update(func(g *writeGuard) { *g = writeGuard{since: time.Now()} })
-	_, err := d.local.do(ctx, "CONFIG", "SET", minReplicas, 1)
+	_, err := d.local.do(ctx, "CAIRN.GUARD", "on")
+	if !isReply(err) { // a module of version 0.4 refuses the command, but one that has not answered may have run it
+		d.guard.Update(func(g *writeGuard) { *g = writeGuard{since: time.Now()} })
+	}
 	return err
 }
 
@@ -69,7 +70,7 @@ func (d *driver) lowerGuardIfDue(ctx context.Context, i info) error {
 		return err
 	}
 	defer d.updating.Release(1)
-	_, err := d.local.do(ctx, "CONFIG", "SET", minReplicas, d.machine.settings.Load().normal.parameters[minReplicas])
+	_, err := d.local.do(ctx, "CAIRN.GUARD", "off")
 	if err == nil {
 		d.guard.Update(func(g *writeGuard) { g.since = time.Time{} })
 	}

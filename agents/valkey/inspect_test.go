@@ -101,9 +101,8 @@ func TestFollowerUsesLastKnownAddressWithoutDNS(t *testing.T) {
 	replica.wantCommands("!REPLICAOF")
 }
 
-func TestConfirmBeforeFirstLeaseRefusesWritesUntilReplicaIsOnline(t *testing.T) {
+func TestConfirmBeforeFirstLeaseDelaysWritesUntilReplicaIsOnline(t *testing.T) {
 	s := newPrimary(t)
-	s.configure(map[string]string{minReplicas: "0"}, Document{})
 	s.observe()
 	a := &Agent{}
 	a.drivers.Update(func(all *map[shard.ID]*driver) { *all = map[shard.ID]*driver{0: s.driver} })
@@ -111,11 +110,11 @@ func TestConfirmBeforeFirstLeaseRefusesWritesUntilReplicaIsOnline(t *testing.T) 
 	c.Members = make([]shard.Member, 3)
 	c.HasLease = func() bool { return false }
 	s.wantError(a.Confirm(s.Context(), c), errNeedsLease.Error())
-	s.wantCommands("CONFIG SET " + minReplicas + " 1")
+	s.wantCommands("CAIRN.GUARD on")
 	s.set("slave0:ip=b,port=1,state=wait_bgsave,offset=0,lag=0")
 	s.observe()
-	s.wantCommands("!CONFIG SET")
+	s.wantCommands("!CAIRN.GUARD")
 	s.set("slave0:ip=b,port=1,state=online,offset=150,lag=0")
 	s.observe()
-	s.wantCommands("CONFIG SET " + minReplicas + " 0")
+	s.wantCommands("CAIRN.GUARD off")
 }

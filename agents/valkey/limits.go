@@ -21,10 +21,14 @@ const (
 	peerTimeout = 2 * time.Second
 	// firstLeaseWait tells a call of Confirm that has overtaken the first lease from one for which that lease waits.
 	firstLeaseWait = 100 * time.Millisecond
-	// A primary that guards the only current copy refuses writes for guardWithoutReplica, or for guardDuringSync while
+	// A primary that guards the only current copy delays writes for guardWithoutReplica, or for guardDuringSync while
 	// a replica receives all data. After that, the certain outage weighs more than the risk.
 	guardWithoutReplica = 2 * time.Second
 	guardDuringSync     = 30 * time.Second
+	// drainTime lets a worker finish a short job before a switchover, and leaves most of the second for which RQ then
+	// sleeps. drainTimeout limits the delay of a switchover if the primary does not answer.
+	drainTime    = 200 * time.Millisecond
+	drainTimeout = time.Second
 	// maxAckAge is the number of seconds after which a replica counts as silent. It acknowledges once a second.
 	maxAckAge = 2
 	// unlimitedBufferBytes stands in for the output buffer of a replica if that has no limit. It is Valkey's default
@@ -55,6 +59,8 @@ const (
 	writeTimeout = 10 * time.Second
 	// primaryWait is longer than a usual switchover. An agent that is cut off delays each question by this much.
 	primaryWait = 250 * time.Millisecond
+	// primaryCheckTimeout delays each question while the primary is silent. Some clients wait only 100 ms.
+	primaryCheckTimeout = 50 * time.Millisecond
 	// announceInterval is how often the agent looks for a new primary to announce. Clients that ask need not wait for
 	// it.
 	announceInterval = 100 * time.Millisecond

@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -57,6 +58,7 @@ func startServer(t *testing.T, args ...string) *server {
 	s.process, err = launcher.Start(t.Context(), exec.Command(filepath.Join(binDir, "valkey-server"), append([]string{
 		"--bind", host, "--port", port, "--dir", s.dir, "--save", "", "--enable-debug-command", "yes",
 		"--replicaof", "127.0.0.1", "0", "--replica-serve-stale-data", "no", "--repl-diskless-sync-delay", "0",
+		"--user", "cairn", "on", "nopass", "~*", "&*", "+@all", "--primaryuser", "cairn", "--primaryauth", "any",
 		"--loadmodule", filepath.Join(tools, "cairn-valkey.so"), file.Name(), "0",
 	}, args...)...))
 	s.must(nil, err)
@@ -67,7 +69,8 @@ func startServer(t *testing.T, args ...string) *server {
 		_ = s.process.Stop(context.Background(), 0 /* limit */)
 	})
 	s.await("the server", func() bool {
-		s.conn, err = redis.Dial("tcp", s.address, redis.DialReadTimeout(patience))
+		s.conn, err = redis.Dial("tcp", s.address, redis.DialReadTimeout(patience),
+			redis.DialUsername("cairn"), redis.DialPassword("any"))
 		return err == nil
 	})
 	s.await("the end of loading", func() bool { return s.has("loading:0") })
@@ -109,15 +112,8 @@ func (s *server) follow(primary *server) {
 	s.must(s.asAgent("REPLICAOF", host, port))
 }
 
-// asAgent runs a command through the module. Like the agent, it connects again after the module has closed connections.
-func (s *server) asAgent(args ...any) (any, error) {
-	reply, err := s.conn.Do("CAIRN.DO", args...)
-	if s.conn.Err() != nil && s.process.Running() {
-		s.conn = s.dial()
-		return s.conn.Do("CAIRN.DO", args...)
-	}
-	return reply, err
-}
+// asAgent runs a command through the module.
+func (s *server) asAgent(args ...any) (any, error) { return s.conn.Do("CAIRN.DO", args...) }
 
 func (s *server) has(field string) bool {
 	text, _ := redis.String(s.asAgent("INFO"))
@@ -216,10 +212,129 @@ func TestModuleRefusesClientsAfterLease(t *testing.T) {
 	if _, err := s.asAgent("CAIRN.LEAD", 1); err == nil {
 		t.Error("the server was promoted twice in one epoch")
 	}
-	client := s.dial()
-	s.must(client.Do("REPLICAOF", "NO", "ONE"))
-	if reply, err := client.Do("SET", "a", 1); err == nil {
+	s.must(s.conn.Do("REPLICAOF", "NO", "ONE"))
+	if reply, err := s.dial().Do("SET", "a", 1); err == nil {
 		t.Errorf("a write after a promotion by hand: got %v, want an error", reply)
+	}
+}
+
+// send sends commands from a new client, without waiting for their replies.
+func (s *server) send(commands ...string) redis.Conn {
+	conn := s.dial()
+	for _, command := range commands {
+		words := strings.Fields(command)
+		s.must(nil, conn.Send(words[0], redis.Args{}.AddFlat(words[1:])...))
+	}
+	s.must(nil, conn.Flush())
+	return conn
+}
+
+// wantClosed fails unless the server closes a connection without a further reply.
+func (s *server) wantClosed(what string, conn redis.Conn) {
+	s.Helper()
+	if reply, err := conn.Receive(); conn.Err() == nil || errors.Is(err, os.ErrDeadlineExceeded) {
+		s.Errorf("%s: got %v, %v, want a closed connection", what, reply, err)
+	}
+}
+
+// Frameworks connect again after a closed connection, but exit after UNBLOCKED, MASTERDOWN or EXECABORT.
+//
+//test:ci
+//test:sanitizers
+func TestModuleSendsNoErrorsAtDemotion(t *testing.T) {
+	for name, demote := range map[string]func(*server){
+		"switchover": func(s *server) { s.must(s.asAgent("REPLICAOF", "127.0.0.1", 0)) },
+		"lost lease": func(s *server) { s.lapse(0) },
+	} {
+		for _, threads := range []string{"1", "3"} {
+			t.Run(name+",io-threads="+threads, func(t *testing.T) {
+				s := startPrimary(t, "--io-threads", threads, "--io-threads-always-active", "yes")
+				clients := map[string]redis.Conn{}
+				for _, blocking := range []string{"BRPOP jobs 0", "XREAD BLOCK 0 STREAMS log $", "WAIT 1 0"} {
+					clients[blocking] = s.send(blocking)
+				}
+				s.await("the blocked clients", func() bool { return s.has("blocked_clients:3\r") })
+				s.lapse(patience)
+				for _, held := range []string{"get a", "incr a", "ping", "publish news 1", "subscribe news"} {
+					clients[held] = s.send(held)
+					s.awaitHeld(strings.Fields(held)[0])
+				}
+				demote(s)
+				for command, conn := range clients {
+					s.wantClosed(command, conn)
+				}
+			})
+		}
+	}
+}
+
+// A client can reach a former primary as long as any agent names it, and a server restarts in the same state.
+//
+//test:ci
+//test:sanitizers
+func TestDetachedServerAnswersOnlyMonitoring(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	for _, command := range []string{"PING", "GET a", "BRPOP jobs 0", "MULTI", "PUBLISH news 1", "SUBSCRIBE news"} {
+		s.wantClosed(command, s.send(command))
+	}
+	for _, command := range []string{"AUTH default any", "HELLO", "INFO", "ROLE", "CLIENT SETNAME a", "SLOWLOG LEN"} {
+		if _, err := s.send(command).Receive(); err != nil {
+			t.Errorf("%s: %v", command, err)
+		}
+	}
+}
+
+// A message that is published on a replica would reach only the subscribers of that replica.
+//
+//test:ci
+//test:sanitizers
+func TestReplicaDisconnectsPublishers(t *testing.T) {
+	primary := startPrimary(t)
+	replica := startServer(t)
+	replica.follow(primary)
+	replica.await("the replica", func() bool { return replica.has("master_link_status:up") })
+	subscriber := replica.dial()
+	replica.must(subscriber.Do("SUBSCRIBE", "news"))
+	for _, command := range []string{"PUBLISH a 1", "SPUBLISH a 1", "EVAL return(redis.call('publish','a',1)) 0"} {
+		replica.wantClosed(command, replica.send(command))
+	}
+	replica.must(replica.dial().Do("PUBLISH", "__sentinel__:hello", "from a Sentinel that is being replaced"))
+	replica.must(replica.dial().Do("GET", "a"))
+	primary.must(primary.dial().Do("PUBLISH", "news", "replicated"))
+	if message, err := redis.Strings(subscriber.Receive()); !slices.Contains(message, "replicated") {
+		t.Errorf("the subscriber of the replica: got %q, %v, want the primary's message", message, err)
+	}
+}
+
+//test:ci
+//test:sanitizers
+func TestModuleDelaysWritesWhileGuarded(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	s.must(s.asAgent("CAIRN.LEAD", 1))
+	s.must(s.asAgent("CAIRN.GUARD", "on"))
+	writer := s.send("INCR n")
+	s.awaitHeld("incr")
+	s.grant(1, time.Hour)
+	replica := startServer(t)
+	replica.follow(s)
+	replica.await("the replica", func() bool { return replica.has("master_link_status:up") })
+	if n, err := s.dial().Do("GET", "n"); n != nil || err != nil {
+		t.Errorf("a read under the guard: got %v, %v, want no value", n, err)
+	}
+	if _, err := s.dial().Do("CAIRN.GUARD", "off"); err == nil {
+		t.Error("an application has lowered the guard")
+	}
+
+	s.lapse(patience)
+	s.must(s.asAgent("CAIRN.GUARD", "off"))
+	if !s.has("paused_actions:all") || !s.has("rdb_changes_since_last_save:0\r") {
+		t.Error("the end of the guard has released a write without the lease")
+	}
+	s.grant(1, time.Hour)
+	if n, err := redis.Int(writer.Receive()); n != 1 {
+		t.Errorf("the delayed write: got %d, %v, want 1", n, err)
 	}
 }
 
@@ -330,6 +445,7 @@ func TestNoScriptOrTransactionIsHalfApplied(t *testing.T) {
 			stop()
 			clients.Wait()
 			primary.must(primary.dial().Do("WAIT", 1, 0))
+			replica.await("the replica", func() bool { return replica.has("master_link_status:up") })
 			for _, s := range []*server{primary, replica} {
 				if difference, err := redis.Int(s.dial().Do("EVAL_RO", readBoth, 0)); difference != 0 || err != nil {
 					t.Errorf("after %d increments, the keys differ by %d (%v)", done.Load(), difference, err)

@@ -20,7 +20,7 @@ import (
 
 // sentinel answers the commands with which clients ask Sentinel for a primary and its replicas. It decides nothing, and
 // carries no data. An answer may be outdated by the time that a client uses it, which is safe, because a former primary
-// refuses clients. session.go has the connections.
+// disconnects clients. session.go has the connections.
 type sentinel struct {
 	machine *machine
 	routes  func() []supervisor.Route
@@ -29,6 +29,7 @@ type sentinel struct {
 
 	mu       sync.Mutex
 	sessions map[*session]bool
+	checks   map[shard.ID]*primaryCheck
 
 	probing sync.Mutex
 	probes  map[shard.ID]probe
@@ -50,7 +51,14 @@ var errNoSuchName = errors.New("ERR No such master with that name")
 
 func startSentinel(listener net.Listener, m *machine, routes func() []supervisor.Route) *sentinel {
 	ctx, stop := context.WithCancel(context.Background())
-	s := &sentinel{machine: m, routes: routes, stop: stop, sessions: map[*session]bool{}, probes: map[shard.ID]probe{}}
+	s := &sentinel{
+		machine:  m,
+		routes:   routes,
+		stop:     stop,
+		sessions: map[*session]bool{},
+		checks:   map[shard.ID]*primaryCheck{},
+		probes:   map[shard.ID]probe{},
+	}
 	listener = netutil.LimitListener(listener, maxSessions)
 	context.AfterFunc(ctx, func() { _ = listener.Close() })
 	s.tasks.Go(func() { s.announceSwitches(ctx) })
@@ -70,6 +78,9 @@ func startSentinel(listener net.Listener, m *machine, routes func() []supervisor
 func (s *sentinel) close() {
 	s.stop()
 	s.tasks.Wait()
+	for _, check := range s.checks {
+		check.close()
+	}
 }
 
 // answer returns the reply to the command SENTINEL.
@@ -126,9 +137,34 @@ func (s *sentinel) awaitPrimaries(ctx context.Context, routes func() []superviso
 	defer cancel()
 	_ = tasks.Poll(ctx, func() (bool, error) {
 		all = routes()
+		s.clearFormerPrimaries(all)
 		return !slices.ContainsFunc(all, func(r supervisor.Route) bool { return r.Primary == "" }), nil
 	})
 	return all
+}
+
+// clearFormerPrimaries removes the primaries that have stepped down from the routes. It does not ask a foreign primary.
+func (s *sentinel) clearFormerPrimaries(routes []supervisor.Route) {
+	var wg sync.WaitGroup
+	for n, r := range routes {
+		if slices.Contains(r.Voters, r.Primary) {
+			wg.Go(func() {
+				if s.checkOf(r.Shard).hasSteppedDown(r.Primary) {
+					routes[n].Primary = ""
+				}
+			})
+		}
+	}
+	wg.Wait()
+}
+
+func (s *sentinel) checkOf(id shard.ID) *primaryCheck {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.checks[id] == nil {
+		s.checks[id] = newPrimaryCheck(s.machine)
+	}
+	return s.checks[id]
 }
 
 func describePrimary(name string, r supervisor.Route) mapping {

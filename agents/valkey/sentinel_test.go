@@ -2,6 +2,7 @@ package valkey
 
 import (
 	"bufio"
+	"context"
 	"fmt"
 	"io"
 	"net"
@@ -10,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/shard/supervisor"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
@@ -67,6 +69,32 @@ func TestSentinelDialogue(t *testing.T) {
 		"$5|flags|$25|s_down,slave,disconnected|$13|role-reported|$5|slave|$18|master-link-status|$3|err|"+
 		"$11|master-host|$1|b|$11|master-port|$1|2|$14|slave-priority|$3|100|$17|slave-repl-offset|$1|0|")
 	exchange("*1\r\n$99999999999", "-ERR Protocol error|")
+}
+
+// A follower's agent notices only with its next request that the primary has changed. A client asks sooner.
+func TestSentinelNamesNoFormerPrimary(t *testing.T) {
+	primary := newPrimary(t)
+	for address, want := range map[string]int{
+		primary.copyAt(5).Leader.Endpoint:              1,
+		newReplicaAt(t, 100).copyAt(5).Leader.Endpoint: 0,
+		freeport.Address(t):                            0,
+	} {
+		listener, err := net.Listen("tcp", "127.0.0.1:0")
+		primary.must(err)
+		s := startSentinel(listener, primary.machine, func() []supervisor.Route {
+			return []supervisor.Route{{Shard: 1, Primary: address, Voters: []string{address}}}
+		})
+		// A server that is slow to answer is still named, so a busy machine may need several attempts.
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		err = tasks.Poll(ctx, func() (bool, error) {
+			return len(s.answer(ctx, []string{"masters"}).([]any)) == want, nil
+		})
+		if err != nil {
+			t.Errorf("%s: want %d primaries in the answer: %v", address, want, err)
+		}
+		cancel()
+		s.close()
+	}
 }
 
 // A command that was read is encoded to bytes that are read as the same command.

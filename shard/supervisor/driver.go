@@ -13,8 +13,8 @@ import (
 // shard.Storage: the kit stores the epochs, orders the calls, runs the process, and reports its faults to Cairn.
 //
 // The kit creates a driver for each process that it starts or finds, and closes it after that process has exited. It
-// calls one method at a time, except that PositionOf, Interrupt and Inspect may run beside the others. A method must
-// return soon after its context has ended. The kit repeats each method after an error, except Lead.
+// calls one method at a time, except that PositionOf, Interrupt, Inspect and Drain may run beside the others. A method
+// must return soon after its context has ended. The kit repeats each method after an error, except Lead and Drain.
 type Driver interface {
 	// Command writes the server's files, and returns the command that runs it in the foreground. The server must accept
 	// no writes, and must replicate from no other server, until Lead or Follow is called. orderly reports that the
@@ -68,6 +68,13 @@ type Interrupter interface {
 
 // ErrUninterruptible reports that only the end of the server can end its command.
 var ErrUninterruptible = errors.New("the command cannot be interrupted")
+
+// Drainer is an optional interface of a Driver whose clients can be prepared for a switchover.
+type Drainer interface {
+	// Drain is called on a primary that still serves, just before a switchover, which may yet be cancelled. It must
+	// return within about a second. An error does not prevent the switchover.
+	Drain(context.Context) error
+}
 
 // Inspector is an optional interface of a Driver. It adds the tests of a database to Storage.Check.
 type Inspector interface {

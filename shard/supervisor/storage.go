@@ -133,7 +133,7 @@ func (s *Storage) Confirm(ctx context.Context, c shard.Copy) error {
 }
 
 // PrepareYield implements shard.Supervisor. It fails if the successor does not answer, or lags. Otherwise it runs
-// the hook.
+// the hook, and calls a Drainer.
 func (s *Storage) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) error {
 	m, err := s.copyOf(id)
 	if err != nil {
@@ -143,6 +143,11 @@ func (s *Storage) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, 
 		return err
 	}
 	m.router.AnnounceSwitchover(ctx) // outside the call, so that Fence need not wait for the hook
+	if driver, ok := m.view.Load().driver.(Drainer); ok {
+		if err := driver.Drain(ctx); err != nil {
+			m.log.Warn("cannot prepare the clients for the switchover", "error", err)
+		}
+	}
 	return nil
 }
 

@@ -10,12 +10,15 @@
  *	hold    The lease is late. All clients are paused, and continue if it returns.
  *	refuse  The lease is over. The server is a detached replica, which refuses clients by itself.
  *
+ * Applications never get the errors of that refusal, because the module closes their connections first. Every client
+ * takes a closed connection for a reason to look for the primary again, but many exit after UNBLOCKED or MASTERDOWN.
+ *
  * A read needs only the check before it, because its request has arrived before that check, and one thread runs all
  * commands. A write that began under the lease may be acknowledged after it, and is then like any other write that no
  * replica has.
  *
  * The server must have "replica-serve-stale-data no". Clients must be denied the commands in deniedCommands (conf.go).
- * Without arguments, the module never sees a lease.
+ * All users but "cairn" and "cairn-*" belong to applications. Without arguments, the module never sees a lease.
  */
 #include <limits.h>
 #include <stddef.h>
@@ -23,6 +26,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <strings.h>
+#include <sys/socket.h>
 
 #include "cairn_lease.h"
 
@@ -38,7 +42,7 @@ typedef void (*Listener)(Context *, Event, uint64_t, void *);
 
 enum { OK = 0, FAILED = 1 };
 enum { API_VERSION = 1 };
-enum { FLAG_SCRIPT = 1 << 0, FLAG_PRIMARY = 1 << 2, FLAG_LOADING = 1 << 13 };
+enum { FLAG_SCRIPT = 1 << 0, FLAG_PRIMARY = 1 << 2, FLAG_LOADING = 1 << 13, FLAG_LINK_DOWN = 1 << 14 };
 enum { FILTER_NOT_OWN_COMMANDS = 1 << 0 };
 enum { EVENT_ROLE_CHANGED = 0, NOW_PRIMARY = 0 };
 enum { EVENT_LOOP = 15, BEFORE_SLEEP = 0 };
@@ -53,11 +57,14 @@ enum { EVENT_LOOP = 15, BEFORE_SLEEP = 0 };
 	X(int, GetContextFlags, (Context *)) \
 	X(unsigned long long, GetClientId, (Context *)) \
 	X(int, GetClientInfoById, (void *, uint64_t)) \
+	X(String *, GetClientUserNameById, (Context *, uint64_t)) \
 	X(unsigned long long, CommandFilterGetClientId, (Command *)) \
 	X(String *, CommandFilterArgGet, (Command *, int)) \
 	X(const char *, StringPtrLen, (const String *, size_t *)) \
+	X(void, FreeString, (Context *, String *)) \
 	X(int, StringToULongLong, (const String *, unsigned long long *)) \
 	X(Reply *, Call, (Context *, const char *, const char *, ...)) \
+	X(const char *, CallReplyStringPtr, (Reply *, size_t *)) \
 	X(void, FreeCallReply, (Reply *)) \
 	X(int, ReplyWithCallReply, (Context *, Reply *)) \
 	X(int, ReplyWithSimpleString, (Context *, const char *)) \
@@ -76,8 +83,14 @@ API(DECLARE)
 #define FIRST_LEASE_NS (5 * 1000 * 1000 * 1000ull)
 /* HOLD_POLL_MS is how often the module looks for a late lease. */
 #define HOLD_POLL_MS 2
-/* DISCONNECT_DELAY_MS lets the clients that were held receive their errors before they are disconnected. */
-#define DISCONNECT_DELAY_MS 20
+/* ENDLESS_MS is the length of each pause. It must not end unseen, because a paused command skips the filter. */
+#define ENDLESS_MS "31536000000"
+
+/* monitoring_commands are those with which an application may log in to any server, and inspect it. */
+static const char *const monitoring_commands[] = {
+	"acl", "auth", "cairn.config", "client", "command", "commandlog", "config", "hello", "info", "latency", "quit",
+	"role", "select", "slowlog", NULL,
+};
 
 static Context *self;
 static cairn_lease lease;
@@ -90,11 +103,12 @@ static uint64_t last_epoch;   /* of the latest CAIRN.LEAD */
 static uint64_t leased_until; /* the latest deadline of this epoch, or when its first lease is due */
 static char *history;         /* see CAIRN.SETHISTORY */
 
-static bool holding;      /* clients are paused */
-static bool served;       /* a command was admitted in this turn of the event loop */
+static bool holding;      /* all clients are paused */
+static bool guarding;     /* writes are paused, even under the lease; see CAIRN.GUARD */
 static long long turns;   /* of the event loop, which does not turn during a script */
 static uint64_t agent;    /* the client that has last run CAIRN.DO */
 static uint64_t promoter; /* the client that has run CAIRN.LEAD in this turn of the event loop */
+static uint64_t caller;   /* on a replica, the client of the latest command, and so of a running script */
 
 #define RUN(...) run(Call(self, __VA_ARGS__))
 
@@ -120,17 +134,70 @@ static bool is_overdue(void)
 	return cairn_lease_now() > leased_until + GRACE_NS + cairn_lease_patience(&lease);
 }
 
-/* pause_clients starts a pause that never ends by itself, because a paused command does not pass the filter again. */
 static void pause_clients(void)
 {
-	RUN("CLIENT", "ccc", "PAUSE", "31536000000", "ALL");
+	RUN("CLIENT", "ccc", "PAUSE", ENDLESS_MS, "ALL");
 }
 
-/* close_connections disconnects the clients, but not the replicas. */
-static void close_connections(void)
+/* release_clients ends a pause, except that writes continue to wait for the guard. */
+static void release_clients(void)
 {
-	RUN("CLIENT", "ccc", "KILL", "TYPE", "normal");
-	RUN("CLIENT", "ccc", "KILL", "TYPE", "pubsub");
+	RUN("CLIENT", "c", "UNPAUSE");
+	if (guarding)
+		RUN("CLIENT", "ccc", "PAUSE", ENDLESS_MS, "WRITE");
+}
+
+/* is_application reports whether a client is a connection with an application's user. The primary has no user. */
+static bool is_application(uint64_t client)
+{
+	String *user = GetClientUserNameById(self, client);
+
+	if (user == NULL)
+		return false;
+	const char *name = StringPtrLen(user, NULL);
+	bool is_agent = strcmp(name, "cairn") == 0 || strncmp(name, "cairn-", strlen("cairn-")) == 0;
+	FreeString(self, user);
+	return !is_agent;
+}
+
+/*
+ * disconnect_listed shuts down the sockets of the applications in a reply of CLIENT LIST, and frees that reply. No
+ * further byte reaches them, even from an I/O thread, and the server frees each client when it notices. CLIENT KILL
+ * would free a client at once, even the one whose command is in the filter.
+ */
+static void disconnect_listed(Reply *list)
+{
+	size_t length = 0;
+	const char *text = list == NULL ? NULL : CallReplyStringPtr(list, &length);
+	char *lines = text == NULL ? NULL : strndup(text, length);
+	char *rest;
+
+	run(list);
+	if (lines == NULL)
+		return;
+	for (char *line = strtok_r(lines, "\n", &rest); line != NULL; line = strtok_r(NULL, "\n", &rest)) {
+		const char *fd = strstr(line, " fd="); /* a line starts with "id=", and no name has a space */
+
+		if (fd != NULL && is_application(strtoull(line + strlen("id="), NULL, 10)))
+			shutdown(atoi(fd + strlen(" fd=")), SHUT_RDWR);
+	}
+	free(lines);
+}
+
+static void disconnect_applications(void)
+{
+	disconnect_listed(Call(self, "CLIENT", "c", "LIST"));
+}
+
+/* disconnect_application does nothing to other clients. */
+static void disconnect_application(uint64_t client)
+{
+	static uint64_t previous; /* the rest of its pipeline still passes the filter */
+
+	if (client == previous || !is_application(client))
+		return;
+	previous = client;
+	disconnect_listed(Call(self, "CLIENT", "ccl", "LIST", "ID", (long long) client));
 }
 
 /* keep_turning makes the event loop turn during a hold, so that on_event_loop runs. */
@@ -151,6 +218,8 @@ static void settle(void)
 		Log(self, "warning", "becoming a detached replica, because this server has no lease");
 		RUN("REPLICAOF", "cc", "127.0.0.1", "0");
 		hold = is_primary; /* if the demotion has failed, the clients stay paused until it succeeds */
+		if (hold)
+			disconnect_applications();
 	}
 	if (hold == holding)
 		return;
@@ -159,25 +228,70 @@ static void settle(void)
 		pause_clients();
 		keep_turning(self, NULL);
 	} else {
-		served = is_primary; /* the commands that were held do not pass the filter again */
-		RUN("CLIENT", "c", "UNPAUSE");
+		release_clients();
 	}
+}
+
+static void set_guard(bool wanted)
+{
+	if (guarding == wanted)
+		return;
+	guarding = wanted;
+	if (!holding)
+		release_clients();
+}
+
+static bool has_word(Command *command, int position, const char *word)
+{
+	String *argument = CommandFilterArgGet(command, position);
+
+	return argument != NULL && strcasecmp(StringPtrLen(argument, NULL), word) == 0;
 }
 
 static bool is_named(Command *command, const char *name)
 {
-	return strcasecmp(StringPtrLen(CommandFilterArgGet(command, 0), NULL), name) == 0;
+	return has_word(command, 0, name);
+}
+
+static bool is_monitoring(Command *command)
+{
+	for (const char *const *name = monitoring_commands; *name != NULL; name++)
+		if (is_named(command, *name))
+			return true;
+	return false;
+}
+
+/* is_publishing exempts the greetings that a Sentinel sends to each replica until Cairn has taken over. */
+static bool is_publishing(Command *command)
+{
+	return (is_named(command, "publish") || is_named(command, "spublish")) &&
+	       !has_word(command, 1, "__sentinel__:hello");
+}
+
+/*
+ * filter_on_replica disconnects an application that must look for another server. Valkey accepts PUBLISH on a replica,
+ * although the message reaches no other server, and SUBSCRIBE without a link, although no message arrives.
+ */
+static void filter_on_replica(Command *command)
+{
+	int flags = GetContextFlags(NULL);
+	uint64_t client = CommandFilterGetClientId(command);
+
+	if (!(flags & FLAG_SCRIPT))
+		caller = client;
+	else if (GetClientInfoById(NULL, client) != OK) /* it is the script, and no connection */
+		client = caller;
+	if (is_publishing(command) || ((flags & FLAG_LINK_DOWN) && !is_monitoring(command)))
+		disconnect_application(client);
 }
 
 /* filter runs before the server decides whether to postpone or refuse a command. */
 static void filter(Command *command)
 {
-	if (!holding && !is_primary)
+	if (!is_primary)
+		filter_on_replica(command);
+	if (!holding && (!is_primary || has_lease()))
 		return;
-	if (!holding && has_lease()) {
-		served = true;
-		return;
-	}
 	/* A demotion would keep the rest of a script from the replicas. Other clients are refused with BUSY meanwhile. */
 	if (GetContextFlags(NULL) & FLAG_SCRIPT)
 		return;
@@ -199,31 +313,20 @@ static void on_event_loop(Context *ctx, Event event, uint64_t subevent, void *da
 		return;
 	turns++;
 	promoter = 0;
-	if (!holding && (!is_primary || has_lease())) {
-		served = false;
-		return;
-	}
-	if (served && is_overdue())
-		close_connections();
-	served = false;
 	settle();
 }
 
-static void disconnect_clients(Context *ctx, void *unused)
-{
-	if (!is_primary)
-		close_connections();
-}
-
-/* on_role_change disconnects the clients of a former primary, because some look for the new one only then. */
+/* on_role_change runs before the server sends the error UNBLOCKED, which it has queued for each blocked client. */
 static void on_role_change(Context *ctx, Event event, uint64_t subevent, void *data)
 {
 	bool was_primary = is_primary;
 
 	is_primary = subevent == NOW_PRIMARY;
 	epoch = 0;
-	if (was_primary && !is_primary)
-		CreateTimer(ctx, DISCONNECT_DELAY_MS, disconnect_clients, NULL);
+	if (was_primary && !is_primary) {
+		disconnect_applications();
+		set_guard(false);
+	}
 }
 
 static int forward(Context *ctx, Reply *reply)
@@ -268,6 +371,18 @@ static int lead_command(Context *ctx, String **argv, int argc)
 	last_epoch = wanted;
 	leased_until = cairn_lease_now() + FIRST_LEASE_NS;
 	promoter = GetClientId(ctx);
+	return ReplyWithSimpleString(ctx, "OK");
+}
+
+/* CAIRN.GUARD ON|OFF makes a primary delay all writes, or releases them. Reads and replicas are served meanwhile. */
+static int guard_command(Context *ctx, String **argv, int argc)
+{
+	if (argc != 2)
+		return WrongArity(ctx);
+	if (is_application(GetClientId(ctx))) /* deniedCommands cannot name a command that an older module lacks */
+		return ReplyWithError(ctx, "NOPERM only the agent may run this command");
+	settle(); /* the delayed writes do not pass the filter again */
+	set_guard(is_primary && strcasecmp(StringPtrLen(argv[1], NULL), "on") == 0);
 	return ReplyWithSimpleString(ctx, "OK");
 }
 
@@ -325,6 +440,7 @@ int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 	is_primary = GetContextFlags(NULL) & FLAG_PRIMARY;
 	if (CreateCommand(ctx, "cairn.do", do_command, flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.lead", lead_command, flags, 0, 0, 0) != OK ||
+	    CreateCommand(ctx, "cairn.guard", guard_command, flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.sethistory", set_history_command, flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.history", history_command, flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.turns", turns_command, busy_flags, 0, 0, 0) != OK ||
