@@ -128,7 +128,7 @@ func (n *Node) addReplicationParts(m *member) error {
 	}
 	m.router = router.New(router.Config{
 		Node: self, CreatedMicros: id.ClusterCreatedUnixMicros, UnixMicros: n.clock.EarliestMicros,
-		Tracer: n.tracer, Logger: log, Responses: n.responses,
+		Tracer: n.tracer, Logger: log, Budget: n.budget,
 	}, m.store, m.transport, n.registry)
 	return nil
 }

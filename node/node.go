@@ -59,7 +59,7 @@ type Node struct {
 	creds     *authn.Credentials
 	joiner    *membership.Joiner
 	guard     *authz.Guard
-	responses *memory.Budget
+	budget    *memory.Budget
 	tracer    *tracing.Tracer // nil: tracing is off
 	server    *server.Server
 	http      *server.HTTPHandler
@@ -93,7 +93,7 @@ func New(cfg Config) (*Node, error) {
 		serving: make(chan struct{}), ready: make(chan struct{}), fatal: make(chan error, 1),
 	}
 	n.clock = membership.NewClock(n.faults.unixMicros, n.faults.clock)
-	n.responses = memory.NewBudget(cfg.Memory)
+	n.budget = memory.NewBudget(cfg.Memory)
 	n.guard = authz.NewGuard(cfg.Logger, n.clock.UnixMicros)
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	return n, nil
@@ -210,7 +210,7 @@ func (n *Node) open(ctx context.Context) (err error) {
 		KeyspaceByPort:  n.keyspaceByPort,
 		Acceptor:        n.creds,
 		Guard:           n.guard,
-		Responses:       n.responses,
+		Budget:          n.budget,
 		Dial:            n.dialMembers(),
 		ConnectionAge:   n.connectionAge(),
 		Tracer:          n.tracer,

@@ -245,7 +245,7 @@ func (n *Node) readMetrics() *server.MetricsSnapshot {
 		Calls:       n.server.CallCounts(),
 		Keyspaces:   n.server.KeyspaceCounts(),
 		Expiries:    n.creds.Expiries(),
-		Memory:      n.responses.Stats(),
+		Memory:      n.budget.Stats(),
 	}
 	r.LogLinesDropped, r.ClockOffset = n.log.Dropped(), n.clock.Offset()
 	r.Healthy, r.Unhealthy = n.http.HealthChecks()

@@ -27,9 +27,10 @@ const (
 	numPools
 )
 
-// Budget is the memory of a node for responses, from the first key that is read until the last byte is sent. A share of
-// it is called room. A Budget is safe for concurrent use.
+// Budget is the memory of a node for responses, from the first key that is read until the last byte is sent, and for
+// requests (see Intake). A share of it is called room. A Budget is safe for concurrent use.
 type Budget struct {
+	requests       *Intake
 	limit          Limit
 	pools          [numPools]*semaphore.Weighted
 	held           atomic.Int64
@@ -40,6 +41,7 @@ type Budget struct {
 type Stats struct {
 	Limit, MaxResponse, Held int64
 	Waits, Refused           uint64
+	Requests                 IntakeStats
 }
 
 // Hold is the room that one owner has taken from a Budget. It is not safe for concurrent use.
@@ -51,7 +53,7 @@ type Hold struct {
 
 // NewBudget returns the budget of a node with the given memory.
 func NewBudget(limit Limit) *Budget {
-	b, size := &Budget{limit: limit}, limit.ResponseBytes()
+	b, size := &Budget{requests: newIntake(limit), limit: limit}, limit.ResponseBytes()
 	for p, bytes := range [...]int64{reservePool: size / 8, mainPool: size, asidePool: size / 2, peersPool: size / 2} {
 		b.pools[p] = semaphore.NewWeighted(bytes)
 	}
@@ -63,8 +65,11 @@ func (b *Budget) MaxResponse() int64 { return b.limit.ResponseBytes() / 2 }
 
 // Stats returns the current numbers.
 func (b *Budget) Stats() Stats {
-	return Stats{int64(b.limit), b.MaxResponse(), b.held.Load(), b.waits.Load(), b.refused.Load()}
+	return Stats{int64(b.limit), b.MaxResponse(), b.held.Load(), b.waits.Load(), b.refused.Load(), b.requests.stats()}
 }
+
+// Requests returns the part of the budget that is for requests.
+func (b *Budget) Requests() *Intake { return b.requests }
 
 // CountRefusal counts a client's request that has failed with ErrTooLarge.
 func (b *Budget) CountRefusal() { b.refused.Add(1) }

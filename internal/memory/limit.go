@@ -1,5 +1,5 @@
-// Package memory finds out how much memory a node may use, and divides a part of it among the responses that the node
-// builds. docs/rfc/0037-memory-and-disk-limits.md has the design.
+// Package memory finds out how much memory a node may use, and divides a part of it among the node's requests and
+// responses. docs/rfc/0037-memory-and-disk-limits.md has the design.
 package memory
 
 import (
@@ -72,7 +72,9 @@ func (l Limit) ScaleCache(full int) int {
 }
 
 // ResponseBytes returns the size of the main pool of a Budget. The zero Limit counts as DefaultLimit.
-func (l Limit) ResponseBytes() int64 { return int64(cmp.Or(l, DefaultLimit) / responsesFraction) }
+func (l Limit) ResponseBytes() int64 { return l.orDefault() / responsesFraction }
+
+func (l Limit) orDefault() int64 { return int64(cmp.Or(l, DefaultLimit)) }
 
 func machineLimit(root fs.FS) Limit {
 	var kilobytes Limit

@@ -17,6 +17,19 @@ const (
 	// responsesFraction is the divisor for the main pool of a Budget. All pools together are about twice as large, and
 	// a response exists twice while it is encoded. So responses take at most about half of the memory.
 	responsesFraction = 8
+	// SmallRequestBytes is the size up to which a request is not charged, because it is smaller than the call's own
+	// overhead. So leases, locks and health checks never wait.
+	SmallRequestBytes = 4 << 10
+	// RequestWindowBytes is how much of a request a client can send before the node reads it. It is the smallest
+	// flow-control window of gRPC.
+	RequestWindowBytes = 64 << 10
+	// unreadFraction, receivingFraction and runningFraction are the divisors for the pools of an Intake. With 512 MiB,
+	// a thousand large requests of one connection can wait. A write exists about eight times while it runs: decoded, as
+	// a command, in the log, in the messages to the followers, in the engine's batch, and as an event. Small writes to
+	// the same range queue behind those that run.
+	unreadFraction    = 6
+	receivingFraction = 16
+	runningFraction   = 128
 	// freeBytes is how much an Account may use without asking its Budget, so that small reads take no lock.
 	freeBytes = 64 << 10 // varies in [1, 64 << 10]
 	// A read that has found no room waits for retryFactor times what it had collected, and at least for retryBytes.

@@ -31,6 +31,7 @@ var needReal = map[string]string{
 	"TestIdleConnectionsLeaveFilesForStoreAndPeers": "the limit of open files",
 	"TestLargeReadsInSmallCgroups":                  "cgroups",
 	"TestLargeValuesAndSlowDisk":                    "the memory of a process",
+	"TestLargeWritesInSmallCgroups":                 "cgroups",
 	"TestMixedStoreFormats":                         "a second binary",
 	"TestMonitoring":                                "Prometheus",
 	"TestNodeOutlivesTheReaderOfItsLog":             "SIGPIPE",

@@ -31,20 +31,8 @@ type largeReads struct {
 
 // No request, and no crowd of requests, makes the kernel kill a node that has 512 MiB.
 func TestLargeReadsInSmallCgroups(t *testing.T) {
-	c, addrs := &cluster{t: t}, freeAddrs(t, 4)
-	start := func(addr string, flags ...string) {
-		group := memoryCgroup(t, 512<<20)
-		flags = append(flags, "--join", strings.Join(addrs[:3], ","))
-		p := newProc(t, fmt.Sprint("node", len(c.procs)+1), addr, flags...)
-		p.args = append([]string{"-ec", `echo $$ >"$0/cgroup.procs"; exec "$@"`, group, p.exe}, p.args...)
-		p.exe = "sh"
-		p.start()
-		c.procs = append(c.procs, p)
-	}
-	for _, addr := range addrs[:3] {
-		start(addr, "--bootstrap-expect", "3")
-	}
-	c.waitReplicated(3)
+	addrs := freeAddrs(t, 4)
+	c := startInSmallCgroups(t, addrs[:3])
 	c.awaitOutput("exit 0", "policy set balance=off split_size=off")
 	c.createSharded("large")
 	ctx, cancel := context.WithTimeout(withKeyspace(t.Context(), "large"), 5*time.Minute)
@@ -74,7 +62,7 @@ func TestLargeReadsInSmallCgroups(t *testing.T) {
 	step("watches", func() error { return local.catchUp(first.Header.Revision) })
 	step("snapshot", local.saveSnapshot)
 
-	start(addrs[3]) // gets no replica of the keyspace
+	c.startInSmallCgroup(addrs[3], addrs[:3]) // gets no replica of the keyspace
 	c.awaitOutput(`(?s)(active.*){4}`, "status")
 	remote := largeReads{ctx, c.client(addrs[3]), addrs[3]}
 	step("too large, forwarded", remote.wantRefusals)
@@ -88,6 +76,26 @@ func TestLargeReadsInSmallCgroups(t *testing.T) {
 	if got := metrics(t, c.procs[3])["cairn_responses_refused_total"]; got != 6 {
 		t.Errorf("the last node counts %v refusals, want 6: one for each request, which no client retries", got)
 	}
+}
+
+// startInSmallCgroups starts a cluster whose nodes have 512 MiB each.
+func startInSmallCgroups(t *testing.T, addrs []string) *cluster {
+	c := &cluster{t: t}
+	for _, addr := range addrs {
+		c.startInSmallCgroup(addr, addrs, "--bootstrap-expect", fmt.Sprint(len(addrs)))
+	}
+	c.waitReplicated(len(addrs))
+	return c
+}
+
+func (c *cluster) startInSmallCgroup(addr string, join []string, flags ...string) {
+	group := memoryCgroup(c.t, 512<<20)
+	flags = append(flags, "--join", strings.Join(join, ","))
+	p := newProc(c.t, fmt.Sprint("node", len(c.procs)+1), addr, flags...)
+	p.args = append([]string{"-ec", `echo $$ >"$0/cgroup.procs"; exec "$@"`, group, p.exe}, p.args...)
+	p.exe = "sh"
+	p.start()
+	c.procs = append(c.procs, p)
 }
 
 // memoryCgroup returns the directory of a new cgroup with a memory limit.

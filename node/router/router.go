@@ -37,8 +37,9 @@ type Config struct {
 	UnixMicros func() int64
 	Tracer     *tracing.Tracer // nil: forwarded requests get no spans
 	Logger     *slog.Logger
-	// Responses limits the responses to other nodes. Default: a budget for memory.DefaultLimit.
-	Responses *memory.Budget
+	// Budget limits the memory of the requests of other nodes, and of their responses. Default: a budget for
+	// memory.DefaultLimit.
+	Budget *memory.Budget
 }
 
 // Peers connects this node to others. transport.GRPC implements it.
@@ -86,8 +87,8 @@ func New(cfg Config, s *store.Store, p Peers, n Nodes) *Router {
 	if cfg.UnixMicros == nil {
 		cfg.UnixMicros = func() int64 { return time.Now().UnixMicro() }
 	}
-	if cfg.Responses == nil {
-		cfg.Responses = memory.NewBudget(memory.DefaultLimit)
+	if cfg.Budget == nil {
+		cfg.Budget = memory.NewBudget(memory.DefaultLimit)
 	}
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)

@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
@@ -199,16 +200,7 @@ func (s *servedStream) serve(q *kvpb.Request) {
 	}
 	switch q.Kind {
 	case kvpb.RequestKind_REQUEST_KIND_PROPOSE:
-		if err := apply.CheckCommand(q.Body); err != nil {
-			done(nil, refusedCommand(err))
-			return
-		}
-		if err := r.shortages.admit(id, q.Body); err != nil {
-			done(nil, err)
-			return
-		}
-		// q.Body needs no clone, because decoding has copied it out of the frame.
-		r.store.Enqueue(raftgroup.Proposal{Range: id, Data: q.Body}, until, done)
+		r.proposeForPeer(id, q.Body, until, done)
 	case kvpb.RequestKind_REQUEST_KIND_READ:
 		s.read(id, timeout, q, &pb.RangeRequest{}, &pb.RangeResponse{})
 	case kvpb.RequestKind_REQUEST_KIND_READ_TXN:
@@ -226,6 +218,35 @@ func (s *servedStream) serve(q *kvpb.Request) {
 	default:
 		done(nil, status.Error(codes.Unimplemented, "unknown kind of request"))
 	}
+}
+
+// proposeForPeer proposes the command of another node, and does not block. That node repeats a command for which there
+// is no memory.
+func (r *Router) proposeForPeer(
+	id base.RangeID, command []byte, until base.Instant, done func(proto.Message, error),
+) {
+	if err := apply.CheckCommand(command); err != nil {
+		done(nil, refusedCommand(err))
+		return
+	}
+	if err := r.shortages.admit(id, command); err != nil {
+		done(nil, err)
+		return
+	}
+	release := done
+	if len(command) > memory.SmallRequestBytes {
+		room, err := r.cfg.Budget.Requests().AdmitForwarded(len(command))
+		if err != nil {
+			done(nil, &base.Throttled{What: "memory for forwarded writes", RetryAfter: base.ThrottleRetry})
+			return
+		}
+		release = func(m proto.Message, err error) {
+			room.Release()
+			done(m, err)
+		}
+	}
+	// The command needs no clone, because decoding has copied it out of the frame.
+	r.store.Enqueue(raftgroup.Proposal{Range: id, Data: command}, until, release)
 }
 
 // respond queues a response. The queue has no limit of its own, because there is at most one response per request.
@@ -283,7 +304,7 @@ func (s *servedStream) read(id base.RangeID, timeout time.Duration, q *kvpb.Requ
 		done(nil, decodeError(err))
 		return
 	}
-	account := s.router.cfg.Responses.NewPeerAccount(q.MaxResponseBytes)
+	account := s.router.cfg.Budget.NewPeerAccount(q.MaxResponseBytes)
 	respondAndRelease := func(m proto.Message, err error) {
 		if account.Bytes() == 0 {
 			done(m, err)

@@ -18,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/transport/checksum"
 )
 
 // This file finds out who is at the other end of a connection, and passes that to the gRPC and HTTP servers.
@@ -70,12 +71,13 @@ type connGate struct {
 	waiting  *sync.Map           // maps the net.Conn that a server will receive to its *acceptedConn
 	slots    *platform.FileTable // limits the connections of all listeners together
 	backlog  *backlog
+	peers    *peerListener
 }
 
-func newConnGate(a Acceptor, responses *memory.Budget, logger *slog.Logger) connGate {
+func newConnGate(a Acceptor, budget *memory.Budget, logger *slog.Logger) connGate {
 	files := platform.MaxOpenFiles()
 	slots := platform.NewFileTable(files/platform.ClientsShare, files/platform.SpareShare, logger)
-	return connGate{insecure.NewCredentials(), a, new(sync.Map), slots, newBacklog(responses, logger)}
+	return connGate{insecure.NewCredentials(), a, new(sync.Map), slots, newBacklog(budget, logger), newPeerListener()}
 }
 
 // accept verifies the caller of a connection that starts with the given protocol. It returns the connection to hand to
@@ -158,6 +160,10 @@ func (d connGate) ServerHandshake(handed net.Conn) (net.Conn, credentials.AuthIn
 			return nil, nil, err
 		}
 		a.Conn = conn
+	}
+	if a.caller.Kind == caller.Node || checksum.IsOn(a.Conn) { // without TLS, only nodes ask for checksums
+		d.passToPeers(handed, a)
+		return nil, nil, credentials.ErrConnDispatched
 	}
 	return a, a, nil
 }

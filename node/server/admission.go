@@ -259,6 +259,9 @@ func (s *Server) interceptStream(
 	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {
 	c := s.counts.start(info.FullMethod)
+	if reader := s.readers[info.FullMethod]; reader != nil {
+		ss = readStream{ss, reader}
+	}
 	err := s.answerStream(srv, ss, info, handler)
 	c.end(err)
 	return err

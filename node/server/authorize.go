@@ -266,6 +266,14 @@ func (s *Server) authorizeHTTP(route string, needs authz.Permissions, next http.
 				r = r.WithContext(service.WithPass(r.Context(), pass))
 			}
 		}
+		if err == nil {
+			httpConnOf(r.Context()).markUsed(needs)
+		}
+		if err == nil && needs != authz.Public {
+			in := incoming{budget: httpConnOf(r.Context()).budget}
+			defer in.release()
+			err = chargeBody(w, r, &in, &s.cfg)
+		}
 		if err != nil && route == rest.Prefix {
 			rest.WriteError(w, service.ToStatus(err))
 			return
@@ -277,7 +285,6 @@ func (s *Server) authorizeHTTP(route string, needs authz.Permissions, next http.
 			writeJSON(w, map[string]any{"code": st.Code(), "message": st.Message()}) // as the gateway does
 			return
 		}
-		httpConnOf(r.Context()).markUsed(needs)
 		next.ServeHTTP(w, r)
 	})
 }

@@ -37,12 +37,13 @@ type backlog struct {
 	checking bool                     // a call of makeRoom is scheduled
 }
 
-// connBudget is one connection's budget for unread responses.
+// connBudget is one connection's budget for requests and unread responses.
 type connBudget struct {
 	backlog *backlog
 	socket  net.Conn
 	room    *semaphore.Weighted
 	batches *semaphore.Weighted // a separate budget for batched requests; see batch.ConnectionBytes
+	sender  *memory.Sender
 	isHTTP  bool
 
 	// Guarded by backlog.mu.
@@ -75,6 +76,7 @@ func (b *backlog) newConnBudget(socket net.Conn, http bool) *connBudget {
 		socket:  socket,
 		room:    semaphore.NewWeighted(connBacklogBytes),
 		batches: semaphore.NewWeighted(batch.ConnectionBytes),
+		sender:  b.memory.Requests().NewSender(),
 		isHTTP:  http,
 		charged: b.memory.NewHold(),
 	}

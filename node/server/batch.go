@@ -3,11 +3,13 @@ package server
 import (
 	"context"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/batchpb"
 	"github.com/cairndb/cairn/internal/batch"
+	"github.com/cairndb/cairn/internal/memory"
 )
 
 // batchService serves the streams on which Cairn's client sends concurrent requests. Each request passes
@@ -26,4 +28,24 @@ func (s *batchService) Calls(stream batchpb.Batch_CallsServer) error {
 	accepting, cancel := context.WithTimeout(budget.backlog.stopping, batch.MaxAge)
 	defer cancel()
 	return s.server.Serve(accepting, stream, budget.batches)
+}
+
+// chargeBatched makes a request of a batch hold room while it runs, as it would in a unary call.
+func chargeBatched(next grpc.UnaryServerInterceptor) grpc.UnaryServerInterceptor {
+	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+		size := sizeOf(req)
+		if size <= memory.SmallRequestBytes {
+			return next(ctx, req, info, handler)
+		}
+		in := incoming{budget: connOf(ctx).budget}
+		defer in.release()
+		err := in.admit(ctx, size)
+		if err == nil {
+			err = in.run(ctx, size)
+		}
+		if err != nil {
+			return nil, readStatus(err)
+		}
+		return next(ctx, req, info, handler)
+	}
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/cairndb/cairn/api/batchpb"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/batch"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/node/membership"
 )
 
@@ -141,9 +142,17 @@ func TestUnreadBatchesUseLimitedMemory(t *testing.T) {
 		raw.must(err)
 		return encoded
 	}
+	window := memory.RequestWindowBytes - 1
 	send := func(call *batchpb.Call, count int) {
 		message := encode(&batchpb.CallsRequest{Calls: bytes.Repeat(protowire.AppendBytes(nil, encode(call)), count)})
 		prefix := binary.BigEndian.AppendUint32([]byte{0}, uint32(len(message)))
+		for window -= len(prefix) + len(message); window < 0; {
+			frame, err := raw.ReadFrame()
+			raw.must(err)
+			if update, ok := frame.(*http2.WindowUpdateFrame); ok && update.StreamID == id {
+				window += int(update.Increment)
+			}
+		}
 		raw.must(raw.WriteData(id, false, append(prefix, message...)))
 	}
 	get := &pb.RangeRequest{Key: []byte("k")}

@@ -71,7 +71,10 @@ func (s *Server) GracefulStop() {
 	s.gate.backlog.stop()
 	done := make(chan struct{})
 	go func() {
+		var peers sync.WaitGroup
+		peers.Go(s.peers.GracefulStop)
 		s.Server.GracefulStop()
+		peers.Wait()
 		close(done)
 	}()
 	var web sync.WaitGroup
@@ -91,7 +94,7 @@ func (s *Server) GracefulStop() {
 	select {
 	case <-done:
 	case <-grace.C:
-		s.Server.Stop()
+		s.stopGRPC()
 		<-done
 	}
 	s.node.Streams.Wait()
@@ -104,9 +107,18 @@ func (s *Server) Stop() {
 	s.calls.closed.Store(true)
 	s.node.Streams.End()
 	s.stopHTTP(false /* gracefully */)
-	s.Server.Stop()
+	s.stopGRPC()
 	s.node.Streams.Wait()
 	s.endHTTP()
+}
+
+// stopGRPC closes all connections of gRPC, and waits for their handlers.
+func (s *Server) stopGRPC() {
+	_ = s.gate.peers.Close() // cannot fail
+	var peers sync.WaitGroup
+	peers.Go(s.peers.Stop)
+	s.Server.Stop()
+	peers.Wait()
 }
 
 // runStream runs the handler of a stream until it returns, ctx ends, or the server stops. A handler that waits for the

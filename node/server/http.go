@@ -99,6 +99,9 @@ func (s *Server) Serve(l net.Listener) error {
 		return errors.Join(err, l.Close())
 	}
 	s.counts.registerMethods(s.Server)
+	s.servePeers.Do(func() {
+		go func() { _ = s.peers.Serve(s.gate.peers) }() // ends with the server
+	})
 	if s.web.http == nil {
 		return s.Server.Serve(l)
 	}

@@ -64,6 +64,12 @@ type rejecter interface{ Reject(error) }
 // NewDecoder implements runtime.Marshaler.
 func (m *marshaler) NewDecoder(r io.Reader) runtime.Decoder {
 	decoder := m.JSONPb.NewDecoder(r)
+	if stream, ok := r.(*streamBody); ok {
+		return runtime.DecoderFunc(func(v any) error {
+			stream.pending = 0
+			return decoder.Decode(v)
+		})
+	}
 	body, ok := r.(rejecter)
 	if !ok {
 		return decoder

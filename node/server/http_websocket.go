@@ -8,9 +8,6 @@ import (
 	"strings"
 
 	"github.com/coder/websocket"
-
-	"github.com/cairndb/cairn/kv/eval"
-	"github.com/cairndb/cairn/transport"
 )
 
 // bearer is the subprotocol by which browsers, which cannot set headers, send a token: "Bearer, TOKEN".
@@ -33,7 +30,7 @@ func overWebSocket(next http.Handler) http.Handler {
 		if err != nil {
 			return // Accept has answered
 		}
-		conn.SetReadLimit(2*eval.MaxRequestBytes + transport.RequestOverheadBytes) // allows for base64 in JSON
+		conn.SetReadLimit(httpStreamMessageBytes)
 		ctx, cancel := context.WithCancel(r.Context())
 		requests, in := io.Pipe()
 		received := make(chan struct{})

@@ -69,6 +69,23 @@ const (
 	// do not make the responses of other clients wait. A client that does not read stops making progress much sooner,
 	// when its buffers are full.
 	slowReadTime = time.Second
+	// requestWaitMax limits each wait of a request for room. It is enough for a full line on a slow disk.
+	requestWaitMax = time.Minute
+	// slowSendTime is how long a client may take to send a request before it must make way for others. sendTimeout
+	// limits that time altogether: the largest write then needs 26 kB/s.
+	slowSendTime = time.Second
+	sendTimeout  = time.Minute
+	// httpRequestCopies is the room of a request over HTTP, in multiples of its body, which is decoded twice.
+	httpRequestCopies = 2
+	// httpStreamMessageBytes limits a message of a WebSocket or of a stream over HTTP. It holds a watch's two keys.
+	httpStreamMessageBytes = 64 << 10
+	// A transaction is charged txnPartBytes for each nested message if it has more than freeTxnParts, which is more
+	// than it can have without nested transactions. It may have maxTxnParts, which take about 10 MB when they are
+	// decoded, or txnPartsPerOp for each operation that Config.MaxTxnOps permits: a comparison and two branches.
+	txnPartBytes  = 64
+	freeTxnParts  = 1 << 10
+	maxTxnParts   = 1 << 16
+	txnPartsPerOp = 5
 	// scrapesInFlight limits concurrent scrapes of the metrics: two Prometheus servers, and some manual requests.
 	scrapesInFlight = 4
 	// MaxMetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series,

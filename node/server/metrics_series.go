@@ -39,6 +39,11 @@ func (s *sink) node(r *MetricsSnapshot) {
 	s.counter("cairn_response_waits_total", "Times that a response had to wait for memory.", r.Memory.Waits)
 	s.counter("cairn_responses_refused_total", "Requests that were refused because their response was too large.",
 		r.Memory.Refused)
+	s.gauge("cairn_requests_bytes", "Size of the requests that wait, are being received, or run.",
+		float64(r.Memory.Requests.Held))
+	s.counter("cairn_request_waits_total", "Times that a request had to wait for memory.", r.Memory.Requests.Waits)
+	s.counter("cairn_requests_refused_total", "Requests that were refused because there was no memory for them.",
+		r.Memory.Requests.Refused)
 	s.counter("etcd_server_health_success", "Successful responses of /health.", r.Healthy)
 	s.counter("etcd_server_health_failures", "Failed responses of /health.", r.Unhealthy)
 	s.counter("etcd_network_client_grpc_received_bytes_total",

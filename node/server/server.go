@@ -1,8 +1,9 @@
 // Package server accepts the connections of a node, admits their calls, and serves HTTP and metrics. It holds no
 // cluster state.
 //
-// A call passes admission.go and authorize.go, and then reaches its handler in node/etcdapi or node/admin. Its response
-// counts against the memory budget of backlog.go until the client has read it.
+// A request is charged to the node's memory before it is read (requests.go). It passes admission.go and authorize.go,
+// and then reaches its handler in node/etcdapi or node/admin. Its response counts against the memory budget of
+// backlog.go until the client has read it.
 package server
 
 import (
@@ -47,8 +48,8 @@ type Config struct {
 	Acceptor  Acceptor          // nil: all callers are insecure
 	Logger    *slog.Logger
 	Tracer    *tracing.Tracer // nil: calls are not traced
-	// Responses limits the memory of responses. Default: a budget for memory.DefaultLimit.
-	Responses *memory.Budget
+	// Budget limits the memory of requests and responses. Default: a budget for memory.DefaultLimit.
+	Budget *memory.Budget
 	// Guard admits calls. Default: one that knows no users.
 	Guard *authz.Guard
 	// UnixMicros reads the wall clock. Default: that of the machine.
@@ -89,8 +90,8 @@ func (c *Config) EnsureDefaults() {
 	if c.OnMemberCall == nil {
 		c.OnMemberCall = func(string) {}
 	}
-	if c.Responses == nil {
-		c.Responses = memory.NewBudget(memory.DefaultLimit)
+	if c.Budget == nil {
+		c.Budget = memory.NewBudget(memory.DefaultLimit)
 	}
 	if c.Guard == nil {
 		c.Guard = authz.NewGuard(c.Logger, c.UnixMicros)
@@ -116,7 +117,12 @@ func (c *Config) Validate() error {
 // Server is a gRPC server with all services of a node, and optionally HTTP on the same listeners (http.go). Other
 // services, such as the transport, can be registered before Serve.
 type Server struct {
-	*grpc.Server
+	*grpc.Server // serves the clients
+
+	peers      *grpc.Server // serves the other nodes; see peers.go
+	servePeers sync.Once
+	readers    map[string]*requestReader // of the streams, by full method name
+
 	cfg     Config
 	node    *service.Node
 	etcd    *etcdapi.API
@@ -160,44 +166,51 @@ func NewServer(cfg Config) (*Server, error) {
 		Security:        cfg.security,
 	})
 	s := &Server{
-		cfg:    cfg,
-		node:   node,
-		etcd:   etcdapi.New(node),
-		late:   make(map[string]*lateService),
-		health: health.NewServer(),
-		calls:  newCalls(),
-		gate:   newConnGate(cfg.Acceptor, cfg.Responses, cfg.Logger),
+		cfg:     cfg,
+		node:    node,
+		etcd:    etcdapi.New(node),
+		late:    make(map[string]*lateService),
+		readers: make(map[string]*requestReader),
+		health:  health.NewServer(),
+		calls:   newCalls(),
+		gate:    newConnGate(cfg.Acceptor, cfg.Budget, cfg.Logger),
 	}
 	s.methods = sync.OnceValues(s.declareMethods)
 	s.counts.record = s.recordEvent
-	// A frame between nodes may be larger than a client's request. The handler limits the latter, so that the client
-	// gets etcd's error.
-	maxRecv := max(cfg.MaxRequestBytes, base.MaxFrameBytes) + transport.RequestOverheadBytes
-	s.Server = grpc.NewServer(
-		grpc.Creds(s.gate),
-		grpc.MaxHeaderListSize(httpHeaderBytes),
-		grpc.MaxRecvMsgSize(maxRecv),
-		grpc.WaitForHandlers(true), // no handler uses the node after a stop
-		grpc.MaxConcurrentStreams(serverStreams),
-		grpc.NumStreamWorkers(uint32(streamWorkers)),
-		grpc.WriteBufferSize(serverBufferBytes),
-		grpc.InitialWindowSize(base.ServerWindowBytes),
-		grpc.InitialConnWindowSize(base.ServerWindowBytes),
-		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: clientKeepAliveMin}),
-		dial.ServerKeepalive(cfg.ConnectionAge),
-		grpc.ForceServerCodecV2(batch.Codec{CodecV2: newCodec(&s.traffic)}),
-		grpc.InTapHandle(s.checkBeforeRead),
-		grpc.UnaryInterceptor(s.interceptUnary),
-		grpc.StreamInterceptor(s.interceptStream),
-	)
+	s.Server = s.newGRPCServer(grpc.Creds(s.gate), grpc.NumStreamWorkers(uint32(streamWorkers)),
+		grpc.StaticStreamWindowSize(memory.RequestWindowBytes))
+	s.peers = s.newGRPCServer(grpc.Creds(peerGate{s.gate}), grpc.StaticStreamWindowSize(base.ServerWindowBytes))
 	s.register()
 	s.SetServing(false)
 	return s, nil
 }
 
+// maxMessageBytes returns the size of the largest message of gRPC. A frame between nodes may be larger than a client's
+// request. The handler limits the latter, so that the client gets etcd's error.
+func (c *Config) maxMessageBytes() int {
+	return max(c.MaxRequestBytes, base.MaxFrameBytes) + transport.RequestOverheadBytes
+}
+
+func (s *Server) newGRPCServer(options ...grpc.ServerOption) *grpc.Server {
+	return grpc.NewServer(append(options,
+		grpc.MaxHeaderListSize(httpHeaderBytes),
+		grpc.MaxRecvMsgSize(s.cfg.maxMessageBytes()),
+		grpc.WaitForHandlers(true), // no handler uses the node after a stop
+		grpc.MaxConcurrentStreams(serverStreams),
+		grpc.WriteBufferSize(serverBufferBytes),
+		grpc.StaticConnWindowSize(base.ServerWindowBytes),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: clientKeepAliveMin}),
+		dial.ServerKeepalive(s.cfg.ConnectionAge),
+		grpc.ForceServerCodecV2(batch.Codec{CodecV2: newCodec(&s.traffic)}),
+		grpc.InTapHandle(s.checkBeforeRead),
+		grpc.UnaryInterceptor(s.interceptUnary),
+		grpc.StreamInterceptor(s.interceptStream),
+	)...)
+}
+
 func (s *Server) register() {
 	s.etcd.Register(s)
-	batches := batch.NewServer(s.etcd.KV(), s.interceptUnary, newCodec(&s.traffic))
+	batches := batch.NewServer(s.etcd.KV(), chargeBatched(s.interceptUnary), newCodec(&s.traffic))
 	batchpb.RegisterBatchServer(s, &batchService{server: batches})
 	s.cluster = admin.Register(s, s.node)
 	healthpb.RegisterHealthServer(s, s.health)

@@ -60,6 +60,12 @@ func Server(raw net.Conn, onDamage func(from net.Addr)) (net.Conn, error) {
 	return newConn(raw, onDamage), err
 }
 
+// IsOn reports whether a connection that Client or Server has returned has checksums.
+func IsOn(c net.Conn) bool {
+	_, ok := c.(*conn)
+	return ok
+}
+
 // plainConn is a connection without checksums. It hides the handshake from its user.
 type plainConn struct {
 	net.Conn

@@ -1,0 +1,153 @@
+package e2e
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/encoding/gzip"
+)
+
+// largeWriters is the size of a crowd of writers.
+const largeWriters = 1000
+
+// No crowd of large writes makes the kernel kill a node that has 512 MiB, or stops small requests and leases. A write
+// either succeeds, or is refused without an effect.
+func TestLargeWritesInSmallCgroups(t *testing.T) {
+	addrs := freeAddrs(t, 3)
+	c := startInSmallCgroups(t, addrs)
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
+	defer cancel()
+	var conns []pb.KVClient
+	for i := range largeWriters {
+		conn, err := grpc.NewClient(addrs[i%len(addrs)], grpc.WithTransportCredentials(insecure.NewCredentials()))
+		mustDo(t, err)
+		defer conn.Close()
+		conns = append(conns, pb.NewKVClient(conn))
+	}
+	value := []byte(randomValue(1 << 20))
+	put := &pb.PutRequest{Key: []byte("large"), Value: value}
+	txn := &pb.TxnRequest{}
+	for i := range 100 {
+		part := &pb.PutRequest{Key: fmt.Append(nil, "part", i), Value: value[i*10_000:][:10_000]}
+		txn.Success = append(txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: part}})
+	}
+	zeros := &pb.PutRequest{Key: put.Key, Value: make([]byte, len(value))}
+	body, err := json.Marshal(map[string][]byte{"key": put.Key, "value": value})
+	mustDo(t, err)
+
+	bystander := c.client(addrs[0])
+	for _, crowd := range []struct {
+		name  string
+		write func(writer int) error
+	}{
+		{"a connection each", func(i int) error { return errorOf(conns[i].Put(ctx, put)) }},
+		{"one connection", func(int) error { return errorOf(conns[0].Put(ctx, put)) }},
+		{"transactions", func(i int) error { return errorOf(conns[i].Txn(ctx, txn)) }},
+		{"compressed", func(i int) error { return errorOf(conns[i].Put(ctx, zeros, grpc.UseCompressor(gzip.Name))) }},
+		{"HTTP", func(i int) error { return putOverHTTP(ctx, addrs[i%len(addrs)], body, i%2 == 0) }},
+	} {
+		t.Run(crowd.name, func(t *testing.T) {
+			began := time.Now()
+			var refused atomic.Int64
+			done := make(chan error, 1)
+			go func() {
+				done <- inParallel(largeWriters, func(i int) error {
+					err := crowd.write(i)
+					if errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) {
+						refused.Add(1)
+						return nil
+					}
+					return err
+				})
+			}()
+			slowest, err := useSmallRequests(ctx, bystander, done)
+			if dead := len(c.procs) - len(c.alive()); err != nil || dead > 0 {
+				t.Fatalf("got the error %v and %d dead nodes, want neither", err, dead)
+			}
+			t.Logf("%.1f s, %d refused, slowest small request %s, peak memory %v kB",
+				time.Since(began).Seconds(), refused.Load(), slowest, c.peakMemory())
+			if refused.Load() > largeWriters/2 {
+				t.Errorf("%d of %d writes were refused, want most of them to succeed", refused.Load(), largeWriters)
+			}
+			resp, err := bystander.Get(ctx, "none")
+			mustDo(t, err)
+			mustDo(t, errorOf(bystander.Compact(ctx, resp.Header.Revision))) // frees the disks
+		})
+		if t.Failed() {
+			return
+		}
+	}
+}
+
+// useSmallRequests renews a lease, and writes and reads a key with it, until done has a result. It returns the longest
+// time that a request took, and the first error of either side.
+func useSmallRequests(ctx context.Context, client *clientv3.Client, done <-chan error) (time.Duration, error) {
+	lease, err := client.Grant(ctx, 10)
+	if err != nil {
+		return 0, err
+	}
+	put := clientv3.OpPut("small", strings.Repeat("v", 10_000), clientv3.WithLease(lease.ID))
+	requests := []func(context.Context) error{
+		func(ctx context.Context) error { return errorOf(client.KeepAliveOnce(ctx, lease.ID)) },
+		func(ctx context.Context) error { return errorOf(client.Do(ctx, put)) },
+		func(ctx context.Context) error { return errorOf(client.Get(ctx, "small")) },
+	}
+	var slowest time.Duration
+	for {
+		for i, request := range requests {
+			began := time.Now()
+			ctx, cancel := context.WithTimeout(ctx, 5*time.Second) // as in etcdctl
+			err := request(ctx)
+			cancel()
+			if err != nil {
+				return 0, fmt.Errorf("small request %d: %w", i, err)
+			}
+			slowest = max(slowest, time.Since(began))
+		}
+		select {
+		case err := <-done:
+			return slowest, err
+		case <-time.After(50 * time.Millisecond):
+		}
+	}
+}
+
+// putOverHTTP sends a put to the JSON gateway. If chunked is set, the request does not declare its size.
+func putOverHTTP(ctx context.Context, addr string, body []byte, chunked bool) error {
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+addr+"/v3/kv/put", bytes.NewReader(body))
+	if err != nil {
+		return err
+	}
+	if chunked {
+		req.ContentLength = -1
+	}
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	text, err := io.ReadAll(resp.Body)
+	switch resp.StatusCode {
+	case http.StatusOK:
+		return err
+	case http.StatusTooManyRequests:
+		return rpctypes.ErrGRPCRequestTooManyRequests
+	}
+	return fmt.Errorf("%s: %s", resp.Status, text)
+}
+
+func errorOf[T any](_ T, err error) error { return err }
