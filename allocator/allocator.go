@@ -231,6 +231,9 @@ type Policy struct {
 	Moves        int     // concurrent moves of this scheduler
 	Imbalance    float64 // deviation from a node's fair share at which balancing starts; 0.05 is 5 %
 	NoBalance    bool
+	// WindowClosed is set while the maintenance window is closed. It is the reason with which voluntary changes wait
+	// (window.go).
+	WindowClosed string `json:",omitzero"`
 	// ScatterWidth limits the number of other nodes with which a node should share ranges (goal_scatter.go). 0 means no
 	// limit.
 	ScatterWidth int `json:",omitzero"`
@@ -310,4 +313,5 @@ type BlockedGoal struct {
 	Reason string
 	Count  int  // number of ranges that are blocked for this reason
 	Guard  bool // replacements wait for a trial, because too many nodes have failed at once (guard.go)
+	Window bool // the changes are voluntary, and wait for the maintenance window (window.go)
 }

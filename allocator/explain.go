@@ -88,7 +88,7 @@ func (p *pass) explain(v *view, x *Explanation) {
 			continue
 		}
 		p.waitReason = reasonNone
-		found, why := g.plan(p, v)
+		found, why := p.plan(g, v)
 		if found != nil {
 			x.Candidates = found.scores
 			found.scores = found.scores[:min(len(found.scores), maxScores)]
@@ -136,6 +136,8 @@ func (p *pass) whyNotBalanced(v *view) string {
 		return "well placed; the policy turns balancing off"
 	case v.extra.hasRequestedVoters:
 		return "placed as requested"
+	case p.snap.policy.WindowClosed != "":
+		return "well placed; balancing waits because " + p.snap.policy.WindowClosed
 	case p.guard.stop:
 		return "well placed; balancing is off while many nodes fail: " + p.guard.text
 	case v.entry.partitioned:
@@ -225,6 +227,8 @@ func (p *pass) advice(v *view, why reason) []string {
 		return []string{"cancel the operation, or request active nodes that meet the constraints"}
 	case reasonNoSpace:
 		return []string{"free disk space on the node, or add nodes in its zone"}
+	case reasonWindow:
+		return []string{"wait, or make the change yourself: cairn shard transfer, cairn shard move or cairn range move"}
 	case reasonHot:
 		return []string{"wait until it splits, split it (cairn range split), or spread its keys"}
 	case reasonUnmet:

@@ -182,6 +182,8 @@ func (p *pass) obstacle(g Goal, why reason) string {
 	switch {
 	case why == reasonManyFailures && g == GoalBalance:
 		return why.clause() + ": " + p.guard.text
+	case why == reasonWindow:
+		return p.snap.policy.WindowClosed
 	case why.isGuard():
 		return strings.TrimSuffix(why.clause()+": "+p.guardText(g, why), ": ")
 	case why == reasonZoneFailure:

@@ -81,19 +81,19 @@ func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []BlockedGoal) {
 	p := newPass(s, seed, limit)
 	s.unpark()
 	p.classifyDirty()
+	isOpen := s.policy.WindowClosed == ""
 	for b := range s.pending {
 		// Balancing starts from nodes, so it has no bucket. Replicas are balanced just before the first bucket of
 		// GoalLeader, leaders after the last bucket.
-		if b == int(bucketOf(GoalLeader, true /* urgent */)) && s.mayBalance() {
-			p.balanceSpans()
-			p.balance()
+		if b == int(bucketOf(GoalLeader, true /* urgent */)) && s.mayBalance() && isOpen {
+			p.balanceCopies()
 		}
 		p.serve(b)
 	}
-	if s.mayBalance() {
-		p.balanceLeaders()
-		p.balanceObservers()
-		p.narrowScatter()
+	if s.mayBalance() && isOpen {
+		p.balanceRest()
+	} else if s.mayBalance() {
+		p.probeBalance()
 	}
 	for _, at := range slices.Backward(p.tentative) {
 		s.end(at)
@@ -117,6 +117,17 @@ func (s *Snapshot) SetIncomplete(incomplete bool) {
 }
 
 func (s *Snapshot) mayBalance() bool { return !s.incomplete && !s.nodesDirty() }
+
+func (p *pass) balanceCopies() {
+	p.balanceSpans()
+	p.balance()
+}
+
+func (p *pass) balanceRest() {
+	p.balanceLeaders()
+	p.balanceObservers()
+	p.narrowScatter()
+}
 
 func newPass(s *Snapshot, seed uint64, limit int) *pass {
 	s.refreshTopology()
@@ -185,7 +196,7 @@ func (p *pass) decide(v *view) (change *proposal, blockedGoal Goal, blockedBy re
 		if !g.applies(p.snap, v, waiting) {
 			continue
 		}
-		change, why := g.plan(p, v)
+		change, why := p.plan(g, v)
 		if change != nil {
 			return change, g.goal, reasonNone
 		}
@@ -348,7 +359,7 @@ func (v *view) keepsQuorum(adds, removes set) bool {
 // recordBlocked records why a goal is blocked as a whole, and not for a particular range. Balancing uses it.
 func (p *pass) recordBlocked(g Goal, why reason) {
 	if why != reasonNone {
-		p.blocked = append(p.blocked, BlockedGoal{Goal: g, Reason: p.reasonText(g, why)})
+		p.blocked = append(p.blocked, BlockedGoal{Goal: g, Reason: p.reasonText(g, why), Window: why == reasonWindow})
 	}
 }
 
@@ -365,6 +376,7 @@ func (p *pass) blockedGoals() []BlockedGoal {
 				Reason: p.reasonText(Goal(g), reason(why)),
 				Count:  t.count,
 				Guard:  reason(why) == reasonManyFailures,
+				Window: reason(why) == reasonWindow,
 			}
 			if t.count == 1 {
 				h.Range = t.ids

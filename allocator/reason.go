@@ -25,6 +25,7 @@ const (
 	reasonHot
 	reasonNoSpace
 	reasonUncertain
+	reasonWindow
 	// Reasons that concern one node.
 	reasonHolds
 	reasonUnknown
@@ -93,6 +94,7 @@ func (r reason) clause() string {
 		reasonUnmet:                "no available node meets the constraint better",
 		reasonNoSpace:              "a disk is almost full, and the nodes with free space are too close to the other voters",
 		reasonUncertain:            "an abandoned decision may still take effect",
+		reasonWindow:               "the maintenance window is closed",
 		reasonHot:                  "the range serves more than balancing can even out, and should be split",
 		reasonHolds:                "already holds a replica",
 		reasonUnknown:              "has no record",

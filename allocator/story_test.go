@@ -16,7 +16,7 @@ import (
 
 // TestStories runs the planner on the scenarios in testdata/stories. The commands are:
 //
-//	policy [moves=8] [per-node=2] [share=0.3] [tier=zone] [no-balance]
+//	policy [moves=8] [per-node=2] [share=0.3] [tier=zone] [no-balance] [window-closed]
 //	           sets the policy. Each input line has a keyspace, or "default", and its placement:
 //	               default factor=3 +zone=a:1 leaders=~zone=b
 //	put        adds or updates nodes and ranges, one on each input line (the first example is wrapped):
@@ -132,6 +132,8 @@ func (s *story) policy(t *testing.T, c *datadriven.TestData) {
 			p.FailedShare = number(t, a.Vals[0])
 		case "imbalance":
 			p.Imbalance = number(t, a.Vals[0])
+		case "window-closed":
+			p.WindowClosed = "the maintenance window is closed until Saturday"
 		case "tier":
 			p.FailedTier = a.Vals[0]
 		}

@@ -38,4 +38,6 @@ const (
 	// blockCacheFraction is the divisor for the largest share of a node's memory that the block cache and the memtables
 	// take. They have their full size from 512 MiB on.
 	blockCacheFraction = 8
+	// successorPoll is how often a scheduled transfer checks whether its successor could take over.
+	successorPoll = 10 * time.Second
 )

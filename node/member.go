@@ -231,6 +231,7 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		Store:      opsStore{m.store, m.shards, m.transport.Peers},
 		Status:     n.server.Cluster().FullStatus,
 		Targets:    m.delivery.Targets,
+		Perform:    performer{n.server, func() *operations.Manager { return m.ops }, micros}.perform,
 		Tracer:     n.tracer,
 		Events:     m.events,
 		UnixMicros: micros,

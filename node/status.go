@@ -224,16 +224,17 @@ func (s nodeStatus) NodeStatus(
 // to the server.
 func (n *Node) newInspector(m *member) *inspect.Inspector {
 	return inspect.New(inspect.Config{
-		ClusterID: n.disk.Identity().ClusterId,
-		Self:      n.server.Cluster(),
-		Members:   m.members,
-		Router:    m.router,
-		Dial:      n.dialMembers(),
-		Verdicts:  func(ctx context.Context) (*kvpb.Verdicts, error) { return inspect.AskSchedulers(ctx, m.router) },
-		RoundTrip: m.store.RoundTrip,
-		Timeout:   operations.StatusTimeout,
-		Fanout:    operations.StatusFanout,
-		Logger:    n.cfg.Logger,
+		ClusterID:  n.disk.Identity().ClusterId,
+		Self:       n.server.Cluster(),
+		Members:    m.members,
+		Router:     m.router,
+		Dial:       n.dialMembers(),
+		Verdicts:   func(ctx context.Context) (*kvpb.Verdicts, error) { return inspect.AskSchedulers(ctx, m.router) },
+		RoundTrip:  m.store.RoundTrip,
+		UnixMicros: n.clock.UnixMicros,
+		Timeout:    operations.StatusTimeout,
+		Fanout:     operations.StatusFanout,
+		Logger:     n.cfg.Logger,
 	})
 }
 

@@ -27,6 +27,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/security/authn"
 	"github.com/cairndb/cairn/node/security/pki"
@@ -460,6 +461,27 @@ func TestRolesInACluster(t *testing.T) {
 	retry(c, cluster.NodeStatus, &clusterpb.NodeStatusRequest{})
 	wantError(t, errorOf(ctx, c, clusterpb.NewClusterClient(stranger).NodeStatus, &clusterpb.NodeStatusRequest{}),
 		"role viewer")
+}
+
+// The cluster applies a scheduled declaration as an admin.
+func TestOnlyAdminsScheduleAndSeeDeclarations(t *testing.T) {
+	t.Parallel()
+	c := newSecureNode(t, Config{})
+	admin := c.admin(0)
+	c.grant(admin, "oncall", "operator", "")
+	operator := clusterpb.NewClusterClient(c.dialAs(0, admin, "oncall"))
+	req := &clusterpb.StartOperationRequest{Operation: &metapb.Operation{Scheduled: &metapb.Scheduled{
+		AtUnixMicros: time.Now().Add(time.Hour).UnixMicro(),
+		Task:         &metapb.Scheduled_Apply{Apply: &metapb.ScheduledApply{Text: "version: 1"}},
+	}}}
+	wantError(t, errorOf(t.Context(), c, operator.StartOperation, req), "role admin")
+	if err := errorOf(t.Context(), c, clusterpb.NewClusterClient(admin).StartOperation, req); err != nil {
+		t.Fatal(err)
+	}
+	resp, err := operator.ListOperations(t.Context(), &clusterpb.ListOperationsRequest{})
+	if err != nil || len(resp.Operations) != 1 || resp.Operations[0].Scheduled.GetApply().Text != "" {
+		t.Errorf("got %v and %v, want one operation without its text", resp, err)
+	}
 }
 
 func TestSecretsOfSysAreHidden(t *testing.T) {

@@ -575,7 +575,7 @@ func (x *ChangeNodeResponse) GetWeakened() []*Weakening {
 
 type StartOperationRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Operation     *metapb.Operation      `protobuf:"bytes,1,opt,name=operation,proto3" json:"operation,omitempty"` // kind, nodes, range_id, voters, leader, rollout
+	Operation     *metapb.Operation      `protobuf:"bytes,1,opt,name=operation,proto3" json:"operation,omitempty"` // kind, nodes, range_id, voters, leader, rollout, scheduled
 	DryRun        bool                   `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -172,8 +172,9 @@ func (ProblemKind) EnumDescriptor() ([]byte, []int) {
 // Diagnosis is the result of a search for problems. Anything that could not be checked is itself a problem.
 type Diagnosis struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Problems      []*Problem             `protobuf:"bytes,1,rep,name=problems,proto3" json:"problems,omitempty"` // the worst first; empty: the cluster is well
-	Promises      []*Promise             `protobuf:"bytes,2,rep,name=promises,proto3" json:"promises,omitempty"` // one for each shard group and keyspace, ordered by id. A promise that is not kept is also a problem
+	Problems      []*Problem             `protobuf:"bytes,1,rep,name=problems,proto3" json:"problems,omitempty"`        // the worst first; empty: the cluster is well
+	Promises      []*Promise             `protobuf:"bytes,2,rep,name=promises,proto3" json:"promises,omitempty"`        // one for each shard group and keyspace, ordered by id. A promise that is not kept is also a problem
+	Maintenance   *MaintenanceStatus     `protobuf:"bytes,10,opt,name=maintenance,proto3" json:"maintenance,omitempty"` // unset: the cluster has neither a maintenance window nor a scheduled operation
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -222,6 +223,90 @@ func (x *Diagnosis) GetPromises() []*Promise {
 	return nil
 }
 
+func (x *Diagnosis) GetMaintenance() *MaintenanceStatus {
+	if x != nil {
+		return x.Maintenance
+	}
+	return nil
+}
+
+// MaintenanceStatus lists the work that waits for the maintenance window, or for its time. The texts are for people, and may change.
+type MaintenanceStatus struct {
+	state                 protoimpl.MessageState `protogen:"open.v1"`
+	Window                string                 `protobuf:"bytes,1,opt,name=window,proto3" json:"window,omitempty"`                                                                 // the policy maintenance_window
+	ClosedUntilUnixMicros int64                  `protobuf:"varint,2,opt,name=closed_until_unix_micros,json=closedUntilUnixMicros,proto3" json:"closed_until_unix_micros,omitempty"` // 0: the window is open
+	ClosedUntil           string                 `protobuf:"bytes,3,opt,name=closed_until,json=closedUntil,proto3" json:"closed_until,omitempty"`                                    // the same time, in the window's time zone
+	Waiting               []string               `protobuf:"bytes,4,rep,name=waiting,proto3" json:"waiting,omitempty"`                                                               // for the window
+	Scheduled             []string               `protobuf:"bytes,5,rep,name=scheduled,proto3" json:"scheduled,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
+}
+
+func (x *MaintenanceStatus) Reset() {
+	*x = MaintenanceStatus{}
+	mi := &file_api_clusterpb_problem_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MaintenanceStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MaintenanceStatus) ProtoMessage() {}
+
+func (x *MaintenanceStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_problem_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MaintenanceStatus.ProtoReflect.Descriptor instead.
+func (*MaintenanceStatus) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_problem_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *MaintenanceStatus) GetWindow() string {
+	if x != nil {
+		return x.Window
+	}
+	return ""
+}
+
+func (x *MaintenanceStatus) GetClosedUntilUnixMicros() int64 {
+	if x != nil {
+		return x.ClosedUntilUnixMicros
+	}
+	return 0
+}
+
+func (x *MaintenanceStatus) GetClosedUntil() string {
+	if x != nil {
+		return x.ClosedUntil
+	}
+	return ""
+}
+
+func (x *MaintenanceStatus) GetWaiting() []string {
+	if x != nil {
+		return x.Waiting
+	}
+	return nil
+}
+
+func (x *MaintenanceStatus) GetScheduled() []string {
+	if x != nil {
+		return x.Scheduled
+	}
+	return nil
+}
+
 // Problem is something that needs an operator. Programs use its kind and its subjects. The texts are for people, and may change.
 type Problem struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -235,7 +320,7 @@ type Problem struct {
 
 func (x *Problem) Reset() {
 	*x = Problem{}
-	mi := &file_api_clusterpb_problem_proto_msgTypes[1]
+	mi := &file_api_clusterpb_problem_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -247,7 +332,7 @@ func (x *Problem) String() string {
 func (*Problem) ProtoMessage() {}
 
 func (x *Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_problem_proto_msgTypes[1]
+	mi := &file_api_clusterpb_problem_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -260,7 +345,7 @@ func (x *Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problem.ProtoReflect.Descriptor instead.
 func (*Problem) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_problem_proto_rawDescGZIP(), []int{1}
+	return file_api_clusterpb_problem_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Problem) GetKind() ProblemKind {
@@ -306,7 +391,7 @@ type ProblemSubjects struct {
 
 func (x *ProblemSubjects) Reset() {
 	*x = ProblemSubjects{}
-	mi := &file_api_clusterpb_problem_proto_msgTypes[2]
+	mi := &file_api_clusterpb_problem_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -318,7 +403,7 @@ func (x *ProblemSubjects) String() string {
 func (*ProblemSubjects) ProtoMessage() {}
 
 func (x *ProblemSubjects) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_problem_proto_msgTypes[2]
+	mi := &file_api_clusterpb_problem_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -331,7 +416,7 @@ func (x *ProblemSubjects) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProblemSubjects.ProtoReflect.Descriptor instead.
 func (*ProblemSubjects) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_problem_proto_rawDescGZIP(), []int{2}
+	return file_api_clusterpb_problem_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ProblemSubjects) GetNodes() []uint64 {
@@ -380,10 +465,18 @@ var File_api_clusterpb_problem_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_problem_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/clusterpb/problem.proto\x12\x10cairn.cluster.v1\x1a\x1bapi/clusterpb/promise.proto\"y\n" +
+	"\x1bapi/clusterpb/problem.proto\x12\x10cairn.cluster.v1\x1a\x1bapi/clusterpb/promise.proto\"\xc0\x01\n" +
 	"\tDiagnosis\x125\n" +
 	"\bproblems\x18\x01 \x03(\v2\x19.cairn.cluster.v1.ProblemR\bproblems\x125\n" +
-	"\bpromises\x18\x02 \x03(\v2\x19.cairn.cluster.v1.PromiseR\bpromises\"\xa5\x01\n" +
+	"\bpromises\x18\x02 \x03(\v2\x19.cairn.cluster.v1.PromiseR\bpromises\x12E\n" +
+	"\vmaintenance\x18\n" +
+	" \x01(\v2#.cairn.cluster.v1.MaintenanceStatusR\vmaintenance\"\xbf\x01\n" +
+	"\x11MaintenanceStatus\x12\x16\n" +
+	"\x06window\x18\x01 \x01(\tR\x06window\x127\n" +
+	"\x18closed_until_unix_micros\x18\x02 \x01(\x03R\x15closedUntilUnixMicros\x12!\n" +
+	"\fclosed_until\x18\x03 \x01(\tR\vclosedUntil\x12\x18\n" +
+	"\awaiting\x18\x04 \x03(\tR\awaiting\x12\x1c\n" +
+	"\tscheduled\x18\x05 \x03(\tR\tscheduled\"\xa5\x01\n" +
 	"\aProblem\x121\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1d.cairn.cluster.v1.ProblemKindR\x04kind\x12=\n" +
 	"\bsubjects\x18\x02 \x01(\v2!.cairn.cluster.v1.ProblemSubjectsR\bsubjects\x12\x14\n" +
@@ -447,24 +540,26 @@ func file_api_clusterpb_problem_proto_rawDescGZIP() []byte {
 }
 
 var file_api_clusterpb_problem_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_clusterpb_problem_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
+var file_api_clusterpb_problem_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_api_clusterpb_problem_proto_goTypes = []any{
-	(ProblemKind)(0),        // 0: cairn.cluster.v1.ProblemKind
-	(*Diagnosis)(nil),       // 1: cairn.cluster.v1.Diagnosis
-	(*Problem)(nil),         // 2: cairn.cluster.v1.Problem
-	(*ProblemSubjects)(nil), // 3: cairn.cluster.v1.ProblemSubjects
-	(*Promise)(nil),         // 4: cairn.cluster.v1.Promise
+	(ProblemKind)(0),          // 0: cairn.cluster.v1.ProblemKind
+	(*Diagnosis)(nil),         // 1: cairn.cluster.v1.Diagnosis
+	(*MaintenanceStatus)(nil), // 2: cairn.cluster.v1.MaintenanceStatus
+	(*Problem)(nil),           // 3: cairn.cluster.v1.Problem
+	(*ProblemSubjects)(nil),   // 4: cairn.cluster.v1.ProblemSubjects
+	(*Promise)(nil),           // 5: cairn.cluster.v1.Promise
 }
 var file_api_clusterpb_problem_proto_depIdxs = []int32{
-	2, // 0: cairn.cluster.v1.Diagnosis.problems:type_name -> cairn.cluster.v1.Problem
-	4, // 1: cairn.cluster.v1.Diagnosis.promises:type_name -> cairn.cluster.v1.Promise
-	0, // 2: cairn.cluster.v1.Problem.kind:type_name -> cairn.cluster.v1.ProblemKind
-	3, // 3: cairn.cluster.v1.Problem.subjects:type_name -> cairn.cluster.v1.ProblemSubjects
-	4, // [4:4] is the sub-list for method output_type
-	4, // [4:4] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	3, // 0: cairn.cluster.v1.Diagnosis.problems:type_name -> cairn.cluster.v1.Problem
+	5, // 1: cairn.cluster.v1.Diagnosis.promises:type_name -> cairn.cluster.v1.Promise
+	2, // 2: cairn.cluster.v1.Diagnosis.maintenance:type_name -> cairn.cluster.v1.MaintenanceStatus
+	0, // 3: cairn.cluster.v1.Problem.kind:type_name -> cairn.cluster.v1.ProblemKind
+	4, // 4: cairn.cluster.v1.Problem.subjects:type_name -> cairn.cluster.v1.ProblemSubjects
+	5, // [5:5] is the sub-list for method output_type
+	5, // [5:5] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_problem_proto_init() }
@@ -479,7 +574,7 @@ func file_api_clusterpb_problem_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_problem_proto_rawDesc), len(file_api_clusterpb_problem_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   3,
+			NumMessages:   4,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -406,6 +406,7 @@ const (
 	OperationKind_OPERATION_KIND_HOLD         OperationKind = 4 // keep nodes safe to stop for a while (SafeToStop)
 	OperationKind_OPERATION_KIND_ROLLOUT      OperationKind = 5 // change the settings or the binary of nodes, or restart them, in stages
 	OperationKind_OPERATION_KIND_REPLACE      OperationKind = 7 // restore or upgrade the data of a shard
+	OperationKind_OPERATION_KIND_SCHEDULED    OperationKind = 8 // run a task at a given time. The operation of a rollout then changes its kind
 )
 
 // Enum value maps for OperationKind.
@@ -418,6 +419,7 @@ var (
 		4: "OPERATION_KIND_HOLD",
 		5: "OPERATION_KIND_ROLLOUT",
 		7: "OPERATION_KIND_REPLACE",
+		8: "OPERATION_KIND_SCHEDULED",
 	}
 	OperationKind_value = map[string]int32{
 		"OPERATION_KIND_UNSPECIFIED":  0,
@@ -427,6 +429,7 @@ var (
 		"OPERATION_KIND_HOLD":         4,
 		"OPERATION_KIND_ROLLOUT":      5,
 		"OPERATION_KIND_REPLACE":      7,
+		"OPERATION_KIND_SCHEDULED":    8,
 	}
 )
 
@@ -3240,6 +3243,7 @@ type ClusterPolicy struct {
 	NoBalance              bool                   `protobuf:"varint,10,opt,name=no_balance,json=noBalance,proto3" json:"no_balance,omitempty"`                                           // do not rebalance replicas
 	FinalizeAfterMillis    uint64                 `protobuf:"varint,11,opt,name=finalize_after_millis,json=finalizeAfterMillis,proto3" json:"finalize_after_millis,omitempty"`           // time after which a version that all nodes run is finalized; 0: only by an operator
 	ScatterWidth           uint32                 `protobuf:"varint,12,opt,name=scatter_width,json=scatterWidth,proto3" json:"scatter_width,omitempty"`                                  // number of nodes with which a node should share ranges at most
+	MaintenanceWindow      string                 `protobuf:"bytes,13,opt,name=maintenance_window,json=maintenanceWindow,proto3" json:"maintenance_window,omitempty"`                    // when voluntary switchovers and moves may start, such as "Sat 02:00-05:00 Europe/Berlin"; empty: always
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -3349,6 +3353,13 @@ func (x *ClusterPolicy) GetScatterWidth() uint32 {
 		return x.ScatterWidth
 	}
 	return 0
+}
+
+func (x *ClusterPolicy) GetMaintenanceWindow() string {
+	if x != nil {
+		return x.MaintenanceWindow
+	}
+	return ""
 }
 
 // PolicyRecord is stored in `sys` under policy/<keyspace id>. Keyspace 0 stands for the cluster: its record also has the defaults for all keyspaces.
@@ -3551,6 +3562,7 @@ type Operation struct {
 	WereDraining  []uint64     `protobuf:"varint,20,rep,packed,name=were_draining,json=wereDraining,proto3" json:"were_draining,omitempty"`
 	Rollout       *Rollout     `protobuf:"bytes,21,opt,name=rollout,proto3" json:"rollout,omitempty"`
 	Replacement   *Replacement `protobuf:"bytes,23,opt,name=replacement,proto3" json:"replacement,omitempty"`
+	Scheduled     *Scheduled   `protobuf:"bytes,24,opt,name=scheduled,proto3" json:"scheduled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3735,6 +3747,13 @@ func (x *Operation) GetRollout() *Rollout {
 func (x *Operation) GetReplacement() *Replacement {
 	if x != nil {
 		return x.Replacement
+	}
+	return nil
+}
+
+func (x *Operation) GetScheduled() *Scheduled {
+	if x != nil {
+		return x.Scheduled
 	}
 	return nil
 }
@@ -4880,7 +4899,7 @@ var File_api_metapb_meta_proto protoreflect.FileDescriptor
 
 const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
-	"\x15api/metapb/meta.proto\x12\rcairn.meta.v1\x1a\x1capi/metapb/replacement.proto\x1a\x18api/metapb/rollout.proto\x1a\x17api/metapb/vitals.proto\"\xf0\x01\n" +
+	"\x15api/metapb/meta.proto\x12\rcairn.meta.v1\x1a\x1capi/metapb/replacement.proto\x1a\x18api/metapb/rollout.proto\x1a\x1aapi/metapb/scheduled.proto\x1a\x17api/metapb/vitals.proto\"\xf0\x01\n" +
 	"\aReplica\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x17\n" +
@@ -5160,7 +5179,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"max_shards\x18\x11 \x01(\rR\tmaxShardsB\x18\n" +
 	"\x16_failover_after_millisB\b\n" +
-	"\x06_merge\"\xee\x03\n" +
+	"\x06_merge\"\x9d\x04\n" +
 	"\rClusterPolicy\x12.\n" +
 	"\x13failed_after_millis\x18\x01 \x01(\x04R\x11failedAfterMillis\x122\n" +
 	"\x15failed_share_permille\x18\x03 \x01(\rR\x13failedSharePermille\x12\x1f\n" +
@@ -5175,7 +5194,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"no_balance\x18\n" +
 	" \x01(\bR\tnoBalance\x122\n" +
 	"\x15finalize_after_millis\x18\v \x01(\x04R\x13finalizeAfterMillis\x12#\n" +
-	"\rscatter_width\x18\f \x01(\rR\fscatterWidthJ\x04\b\x02\x10\x03\"\xd7\x03\n" +
+	"\rscatter_width\x18\f \x01(\rR\fscatterWidth\x12-\n" +
+	"\x12maintenance_window\x18\r \x01(\tR\x11maintenanceWindowJ\x04\b\x02\x10\x03\"\xd7\x03\n" +
 	"\fPolicyRecord\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x1e\n" +
@@ -5197,7 +5217,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12<\n" +
 	"\tplacement\x18\x03 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\x12,\n" +
-	"\x04span\x18\x04 \x01(\v2\x18.cairn.meta.v1.ShardPartR\x04span\"\x95\x06\n" +
+	"\x04span\x18\x04 \x01(\v2\x18.cairn.meta.v1.ShardPartR\x04span\"\xcd\x06\n" +
 	"\tOperation\x12\x13\n" +
 	"\x05op_id\x18\x01 \x01(\x04R\x04opId\x12\x1e\n" +
 	"\n" +
@@ -5225,7 +5245,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\rwere_cordoned\x18\x13 \x03(\x04R\fwereCordoned\x12#\n" +
 	"\rwere_draining\x18\x14 \x03(\x04R\fwereDraining\x120\n" +
 	"\arollout\x18\x15 \x01(\v2\x16.cairn.meta.v1.RolloutR\arollout\x12<\n" +
-	"\vreplacement\x18\x17 \x01(\v2\x1a.cairn.meta.v1.ReplacementR\vreplacement\"\xf9\x02\n" +
+	"\vreplacement\x18\x17 \x01(\v2\x1a.cairn.meta.v1.ReplacementR\vreplacement\x126\n" +
+	"\tscheduled\x18\x18 \x01(\v2\x18.cairn.meta.v1.ScheduledR\tscheduled\"\xf9\x02\n" +
 	"\vExplanation\x124\n" +
 	"\x05range\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05range\x12\x1a\n" +
 	"\bdecision\x18\x02 \x01(\tR\bdecision\x12\x16\n" +
@@ -5369,7 +5390,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x1bCONSTRAINT_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSTRAINT_KIND_REQUIRED\x10\x01\x12\x1d\n" +
 	"\x19CONSTRAINT_KIND_FORBIDDEN\x10\x02\x12\x1d\n" +
-	"\x19CONSTRAINT_KIND_PREFERRED\x10\x03*\xd8\x01\n" +
+	"\x19CONSTRAINT_KIND_PREFERRED\x10\x03*\xf6\x01\n" +
 	"\rOperationKind\x12\x1e\n" +
 	"\x1aOPERATION_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14OPERATION_KIND_DRAIN\x10\x01\x12\x1f\n" +
@@ -5377,7 +5398,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x17OPERATION_KIND_RELOCATE\x10\x03\x12\x17\n" +
 	"\x13OPERATION_KIND_HOLD\x10\x04\x12\x1a\n" +
 	"\x16OPERATION_KIND_ROLLOUT\x10\x05\x12\x1a\n" +
-	"\x16OPERATION_KIND_REPLACE\x10\a*\xbf\x01\n" +
+	"\x16OPERATION_KIND_REPLACE\x10\a\x12\x1c\n" +
+	"\x18OPERATION_KIND_SCHEDULED\x10\b*\xbf\x01\n" +
 	"\x0eOperationState\x12\x1f\n" +
 	"\x1bOPERATION_STATE_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17OPERATION_STATE_RUNNING\x10\x01\x12\x1a\n" +
@@ -5485,6 +5507,7 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*Targets)(nil),            // 62: cairn.meta.v1.Targets
 	(*Rollout)(nil),            // 63: cairn.meta.v1.Rollout
 	(*Replacement)(nil),        // 64: cairn.meta.v1.Replacement
+	(*Scheduled)(nil),          // 65: cairn.meta.v1.Scheduled
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -5543,25 +5566,26 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	8,  // 53: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
 	63, // 54: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
 	64, // 55: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
-	14, // 56: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	43, // 57: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	42, // 58: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	9,  // 59: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	14, // 60: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	45, // 61: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	11, // 62: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	10, // 63: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	4,  // 64: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	46, // 65: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
-	50, // 66: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
-	12, // 67: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
-	25, // 68: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	54, // 69: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	70, // [70:70] is the sub-list for method output_type
-	70, // [70:70] is the sub-list for method input_type
-	70, // [70:70] is the sub-list for extension type_name
-	70, // [70:70] is the sub-list for extension extendee
-	0,  // [0:70] is the sub-list for field type_name
+	65, // 56: cairn.meta.v1.Operation.scheduled:type_name -> cairn.meta.v1.Scheduled
+	14, // 57: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	43, // 58: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	42, // 59: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	9,  // 60: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	14, // 61: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	45, // 62: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	11, // 63: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	10, // 64: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	4,  // 65: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
+	46, // 66: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
+	50, // 67: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
+	12, // 68: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
+	25, // 69: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	54, // 70: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	71, // [71:71] is the sub-list for method output_type
+	71, // [71:71] is the sub-list for method input_type
+	71, // [71:71] is the sub-list for extension type_name
+	71, // [71:71] is the sub-list for extension extendee
+	0,  // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -5571,6 +5595,7 @@ func file_api_metapb_meta_proto_init() {
 	}
 	file_api_metapb_replacement_proto_init()
 	file_api_metapb_rollout_proto_init()
+	file_api_metapb_scheduled_proto_init()
 	file_api_metapb_vitals_proto_init()
 	file_api_metapb_meta_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}

@@ -318,6 +318,7 @@ type RolloutPolicy struct {
 	Checks         []string `protobuf:"bytes,6,rep,name=checks,proto3" json:"checks,omitempty"`                                          // run on each changed node: URLs, or names of programs in the directory `checks` of its store
 	PauseOnFailure bool     `protobuf:"varint,7,opt,name=pause_on_failure,json=pauseOnFailure,proto3" json:"pause_on_failure,omitempty"` // wait for an operator instead of rolling back
 	Force          bool     `protobuf:"varint,8,opt,name=force,proto3" json:"force,omitempty"`                                           // proceed even if a range or shard could lose its quorum
+	IgnoreWindow   bool     `protobuf:"varint,9,opt,name=ignore_window,json=ignoreWindow,proto3" json:"ignore_window,omitempty"`         // proceed while the maintenance window is closed
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -404,6 +405,13 @@ func (x *RolloutPolicy) GetPauseOnFailure() bool {
 func (x *RolloutPolicy) GetForce() bool {
 	if x != nil {
 		return x.Force
+	}
+	return false
+}
+
+func (x *RolloutPolicy) GetIgnoreWindow() bool {
+	if x != nil {
+		return x.IgnoreWindow
 	}
 	return false
 }
@@ -1475,7 +1483,7 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\x06schema\x18\x03 \x01(\tR\x06schema\x12\x16\n" +
 	"\x06author\x18\x04 \x01(\tR\x06author\x12\x18\n" +
 	"\acomment\x18\x05 \x01(\tR\acomment\x12.\n" +
-	"\x13created_unix_micros\x18\x06 \x01(\x03R\x11createdUnixMicros\"\x91\x02\n" +
+	"\x13created_unix_micros\x18\x06 \x01(\x03R\x11createdUnixMicros\"\xb6\x02\n" +
 	"\rRolloutPolicy\x12\x16\n" +
 	"\x06stages\x18\x01 \x03(\tR\x06stages\x12#\n" +
 	"\rsettle_millis\x18\x02 \x01(\x04R\fsettleMillis\x12\x1f\n" +
@@ -1485,7 +1493,8 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\fmax_slowdown\x18\x05 \x01(\x01R\vmaxSlowdown\x12\x16\n" +
 	"\x06checks\x18\x06 \x03(\tR\x06checks\x12(\n" +
 	"\x10pause_on_failure\x18\a \x01(\bR\x0epauseOnFailure\x12\x14\n" +
-	"\x05force\x18\b \x01(\bR\x05force\"\xd0\x06\n" +
+	"\x05force\x18\b \x01(\bR\x05force\x12#\n" +
+	"\rignore_window\x18\t \x01(\bR\fignoreWindow\"\xd0\x06\n" +
 	"\aRollout\x12.\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1a.cairn.meta.v1.RolloutKindR\x04kind\x124\n" +
 	"\x06policy\x18\x02 \x01(\v2\x1c.cairn.meta.v1.RolloutPolicyR\x06policy\x12\x1a\n" +

@@ -4,12 +4,14 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"path/filepath"
 	"strings"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/provision"
 	"github.com/cairndb/cairn/internal/provision/declaration"
@@ -56,9 +58,11 @@ func newApply(e cli.Env) *cobra.Command {
 	yes := addYesFlag(c)
 	limit := c.Flags().Duration("timeout", 0, "stop after this `DURATION`; a rollout continues (default: no limit)")
 	dry, gates := dryRunFlag(c), addGateFlags(c)
+	at := addAtFlag(c)
 	var file *declaration.File
-	c.PreRunE = func(c *cobra.Command, _ []string) error {
-		text, err := readDocument(c, *path)
+	var text string
+	c.PreRunE = func(c *cobra.Command, _ []string) (err error) {
+		text, err = readDocument(c, *path)
 		if err == nil {
 			file, err = declaration.Parse(*path, text)
 		}
@@ -73,17 +77,32 @@ func newApply(e cli.Env) *cobra.Command {
 		defer cancel()
 		cfg := provisionConfig(ctx, e, conn)
 		cfg.Gates, cfg.Show = policy, out.changeTable
-		options := provision.ApplyOptions{DryRun: *dry, DeleteAllOf: *confirmed, MayWeaken: *yes}
+		options := provision.ApplyOptions{
+			DryRun:      *dry || !at.IsZero(),
+			Later:       !at.IsZero(),
+			DeleteAllOf: *confirmed,
+			MayWeaken:   *yes,
+		}
 		changes, err := provision.New(cfg).Apply(cli.WithoutNotices(ctx), file, options)
 		if err != nil {
 			return withExitCode(err)
+		}
+		if !at.IsZero() {
+			task := &metapb.Scheduled{Task: &metapb.Scheduled_Apply{Apply: &metapb.ScheduledApply{
+				File:        filepath.Base(*path),
+				Text:        text,
+				Author:      cfg.Author,
+				Gates:       policy,
+				DeleteAllOf: *confirmed,
+				MayWeaken:   *yes,
+			}}}
+			return at.schedule(ctx, e, clusterpb.NewClusterClient(conn), task, *dry, out)
 		}
 		if err := out.applied(changes, *dry); err != nil || !*dry || len(changes) == 0 {
 			return err
 		}
 		return cli.ExitErrorf(exitUnapplied, "dry run: the cluster differs from %s", *path)
 	})
-	addAtFlag(c, e)
 	return c
 }
 

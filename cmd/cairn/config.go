@@ -165,7 +165,8 @@ func newConfigRollout(e cli.Env) *cobra.Command {
 func newConfigRollback(e cli.Env) *cobra.Command {
 	c := documentCommand(e, "rollback", "Return all nodes to an earlier version",
 		"Return all nodes to the version before the last completed rollout. "+
-			"To stop a rollout that is still running, use cairn op cancel.\n\n"+
+			"To stop a rollout that is still running, use cairn op cancel. "+
+			"A rollback does not wait for the maintenance window.\n\n"+
 			rolloutHelp,
 		`  cairn config rollback orders --wait
   cairn config rollback orders --to v9 --stages 1 --bake 5s`)
@@ -182,6 +183,7 @@ func newConfigRollback(e cli.Env) *cobra.Command {
 					"choose one with --to, or stop a running rollout with cairn op cancel",
 				d.Name)
 		}
+		f.now = true // a rollback is a repair
 		return f.start(ctx, e, cl, &metapb.Rollout{
 			Kind:     metapb.RolloutKind_ROLLOUT_KIND_CONFIG,
 			Document: args[0],

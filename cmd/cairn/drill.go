@@ -29,7 +29,7 @@ if the cluster has only one. The drill writes numbered rows to a scratch area, a
               deletes the result. The follower needs room for a second copy. TIME is the duration.
 
 Each part then looks for every acknowledged row. A part is skipped if a copy is behind. cairn status reports a part
-that has failed until it passes, and the console shows the last results. The drill ends with this command.`
+that has failed until it passes, and the console shows the last results. Without --at, the drill ends with this command.`
 
 func newDrill(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
@@ -47,6 +47,7 @@ func newDrill(e cli.Env) *cobra.Command {
 	only := c.Flags().String("only", "", "run only this `PART`: switchover or restore")
 	cli.CompleteValues(c, "only", "switchover", "restore")
 	yes, dry := c.Flags().BoolP("yes", "y", false, "start without asking"), dryRunFlag(c)
+	at := addAtFlag(c)
 	d := &drillCommand{env: e, req: &clusterpb.RunDrillRequest{}}
 	c.Flags().BoolVar(&d.req.AcceptDataLoss, "accept-data-loss", false,
 		"hand over even if that discards data which is not replicated, such as the rows of unlogged tables")
@@ -54,10 +55,10 @@ func newDrill(e cli.Env) *cobra.Command {
 		parts := map[string]metapb.DrillPart{"switchover": drill.Switchover, "restore": drill.Restore}
 		d.req.Only = parts[*only]
 		_, isTerminal := terminalOf(c.InOrStdin())
-		switch canAsk := isTerminal && !c.Flags().Changed("at"); {
+		switch {
 		case *only != "" && d.req.Only == metapb.DrillPart_DRILL_PART_UNSPECIFIED:
 			return cli.UsageErrorf("--only: unknown part %q (valid: switchover, restore)", *only)
-		case !canAsk && !*yes && !*dry:
+		case !isTerminal && !*yes && !*dry:
 			return cli.UsageErrorf("a drill disturbs the database: see its plan with --dry-run, and confirm with --yes")
 		}
 		return nil
@@ -72,14 +73,23 @@ func newDrill(e cli.Env) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		results, err := d.call(ctx, *dry)
+		results, err := d.call(ctx, *dry || !at.IsZero())
 		if err != nil {
 			return err
 		}
-		return d.report(results)
+		cannotRun := func(r *metapb.DrillResult) bool { return r.Outcome != drill.Planned }
+		if at.IsZero() || slices.ContainsFunc(results, cannotRun) {
+			return d.report(results)
+		}
+		task := &metapb.Scheduled{Task: &metapb.Scheduled_Drill{Drill: &metapb.ScheduledDrill{
+			Group:          d.req.Group,
+			Shard:          d.req.Shard,
+			Only:           d.req.Only,
+			AcceptDataLoss: d.req.AcceptDataLoss,
+		}}}
+		return at.schedule(ctx, e, clusterpb.NewClusterClient(conn), task, *dry, out)
 	}
 	runWithConn(c, e, cli.WaitTimeout, action)
-	addAtFlag(c, e)
 	return c
 }
 

@@ -18,7 +18,8 @@ func newOp(e cli.Env) *cobra.Command {
 		Long: `List, show, pause and cancel operations. An operation is a change that takes time. These commands
 start one: cairn node drain, node decommission, node safe-to-stop --hold, range move, config rollout, restart,
 upgrade start, shard restore and shard upgrade. Operations are stored in the cluster, and continue if any node
-fails. If an operation makes no progress, it reports the reason.`,
+fails. If an operation makes no progress, it reports the reason. A command with --at stores an operation that is
+scheduled until that time.`,
 	}
 	c.AddCommand(newOpLs(e), newOpShow(e),
 		newOpChange(e, "cancel", clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, "Cancel an operation",

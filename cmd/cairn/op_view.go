@@ -33,6 +33,7 @@ type opView struct {
 	Created    string   `json:"created"`
 	Changed    string   `json:"changed"`
 	Until      string   `json:"until,omitempty"`   // safe-to-stop --hold reserves the nodes until then
+	At         string   `json:"at,omitempty"`      // when a scheduled operation starts
 	Stage      string   `json:"stage,omitempty"`   // current stage of a rollout, a restore or an upgrade
 	Verdict    string   `json:"verdict,omitempty"` // result of the checks on a rollout's last batch
 	Failure    string   `json:"failure,omitempty"` // why a rollout is paused or rolling back
@@ -45,7 +46,7 @@ func toOpView(op *metapb.Operation) opView {
 	return opView{
 		ID:         op.OpId,
 		Kind:       operation.Kind(op.Kind),
-		State:      operation.State(op.State),
+		State:      operation.StateOf(op),
 		Nodes:      append([]uint64{}, op.Nodes...),
 		Range:      op.RangeId,
 		Voters:     op.Voters,
@@ -60,6 +61,7 @@ func toOpView(op *metapb.Operation) opView {
 		Created:    timeString(op.CreatedUnixMicros),
 		Changed:    timeString(op.ChangedUnixMicros),
 		Until:      timeString(op.UntilUnixMicros),
+		At:         timeString(op.Scheduled.GetAtUnixMicros()),
 		Stage:      cmp.Or(op.Rollout.GetStage(), replacement.Stage(op.Replacement)),
 		Verdict:    op.Rollout.GetVerdict(),
 		Failure:    cmp.Or(op.Rollout.GetFailure(), op.Replacement.GetFailure()),
@@ -142,7 +144,11 @@ func (p printer) operation(op *metapb.Operation) error {
 	for _, note := range v.Notes {
 		add("note", p.nodes.WithNames(note))
 	}
-	add("started", v.Created)
+	if op.Scheduled != nil {
+		add("created", v.Created)
+	} else {
+		add("started", v.Created)
+	}
 	add("updated", v.Changed)
 	add("expires", v.Until)
 	return p.Rows(v, rows)

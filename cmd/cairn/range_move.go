@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/shardstatus"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -139,9 +140,9 @@ preference (cairn policy).`,
 	to := c.Flags().String("to", "", "`NODE` of the new leader (required)")
 	dry := dryRunFlag(c)
 	requireNodes(c, e, "to")
-	force, timeout := false, cli.ChangeTimeout
+	force, timeout, at := false, cli.ChangeTimeout, &atFlag{}
 	if s == shardSubject {
-		timeout = shardTransferTimeout
+		timeout, at = base.ShardTransferTimeout, addAtFlag(c)
 		c.Flags().BoolVar(&force, "force", false,
 			"transfer the leadership even if a copy lags or reports an obstacle to a failover")
 	}
@@ -151,16 +152,21 @@ preference (cairn policy).`,
 		if err := cli.JoinUsageErrors(rangeErr, nodeErr); err != nil {
 			return err
 		}
-		req := &clusterpb.TransferRangeRequest{RangeId: r, ToNode: n, DryRun: *dry, Force: force}
+		req := &clusterpb.TransferRangeRequest{RangeId: r, ToNode: n, DryRun: *dry || !at.IsZero(), Force: force}
 		var resp *clusterpb.TransferRangeResponse
 		var err error
-		if s == shardSubject && !*dry {
+		if s == shardSubject && !req.DryRun {
 			resp, err = newShardWait(e, cl, out).transfer(ctx, args[0], req)
 		} else {
 			resp, err = cl.TransferRange(ctx, req)
 		}
 		if err != nil {
 			return err
+		}
+		if !at.IsZero() {
+			transfer := &metapb.ScheduledTransfer{RangeId: r, ToNode: req.ToNode, Force: force}
+			task := &metapb.Scheduled{Task: &metapb.Scheduled_Transfer{Transfer: transfer}}
+			return at.schedule(ctx, e, cl, task, *dry, out)
 		}
 		verb := "transferred"
 		if *dry {
@@ -174,9 +180,6 @@ preference (cairn policy).`,
 			verb, out.rangeLabel(r), out.nodes.Name(resp.FromNode), out.nodes.Name(n))
 	}
 	runWithClient(c, e, timeout, action)
-	if s == shardSubject {
-		addAtFlag(c, e)
-	}
 	return c
 }
 

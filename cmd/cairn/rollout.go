@@ -27,6 +27,7 @@ cairn op.`
 type rolloutFlags struct {
 	waitFlags
 	*gateFlags
+	at *atFlag
 }
 
 // gateFlags are the flags that say how a rollout proceeds.
@@ -35,11 +36,11 @@ type gateFlags struct {
 	settle, bake, deadline time.Duration
 	slowdown               float64
 	onFailure              string
-	force                  bool
+	force, now             bool
 }
 
 func addRolloutFlags(c *cobra.Command) *rolloutFlags {
-	return &rolloutFlags{addWaitFlags(c), addGateFlags(c)}
+	return &rolloutFlags{addWaitFlags(c), addGateFlags(c), addAtFlag(c)}
 }
 
 func addGateFlags(c *cobra.Command) *gateFlags {
@@ -61,6 +62,7 @@ func addGateFlags(c *cobra.Command) *gateFlags {
 		"wait for `DURATION` between reserving a batch and changing it; shorten it only if no replicas move")
 	fs.BoolVar(&f.force, "force", false,
 		"change a node even if some ranges or shards may become unavailable without it")
+	fs.BoolVar(&f.now, "now", false, "do not wait for the maintenance window (the policy maintenance_window)")
 	cli.CompleteValues(c, "on-failure", "rollback", "pause")
 	cli.CompleteValues(c, "stages", "1,zone,25%", "1,10%,50%", "1")
 	return f
@@ -74,8 +76,11 @@ func (f *rolloutFlags) start(
 	if err != nil {
 		return err
 	}
-	return f.waitFlags.start(ctx, e, cl,
-		&metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Rollout: r}, out)
+	op := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Rollout: r}
+	if !f.at.IsZero() {
+		op = f.at.operation(&metapb.Scheduled{Task: &metapb.Scheduled_Rollout{Rollout: r}})
+	}
+	return f.waitFlags.start(ctx, e, cl, op, out)
 }
 
 func (f *gateFlags) policy() (*metapb.RolloutPolicy, error) {
@@ -99,6 +104,7 @@ func (f *gateFlags) policy() (*metapb.RolloutPolicy, error) {
 		MaxSlowdown:    f.slowdown,
 		PauseOnFailure: f.onFailure == "pause",
 		Force:          f.force,
+		IgnoreWindow:   f.now,
 	}
 	if f.slowdown == 0 {
 		p.MaxSlowdown = -1 // in the API, a negative value means no limit
@@ -117,6 +123,7 @@ a node restarts.
 ` + rolloutHelp,
 		Example: `  cairn restart --all --wait
   cairn restart --zone a --dry-run
+  cairn restart --all --at 03:00
   cairn restart --nodes db1,db4 --check http://localhost:8008/health`,
 		Args: cobra.NoArgs,
 	}
@@ -144,7 +151,6 @@ a node restarts.
 		return f.start(ctx, e, cl, restart, out)
 	}
 	runWithClient(c, e, cli.WaitTimeout, action)
-	addAtFlag(c, e)
 	return c
 }
 

@@ -13,10 +13,6 @@ import (
 	"github.com/cairndb/cairn/internal/shardstatus"
 )
 
-// shardTransferTimeout covers the minute that a database may take to prepare a hand-over, and the hand-over itself.
-// With a shorter one, the command would report a failure, and the leader would change afterwards.
-const shardTransferTimeout = 75 * time.Second
-
 // shardWait waits for shards, and prints the reason whenever it changes.
 type shardWait struct {
 	*await.Shards

@@ -90,6 +90,7 @@ func showStatus(ctx context.Context, cl clusterpb.ClusterClient, out printer, ra
 	v.PromisesKept = shardstatus.AllKept(resp.Diagnosis.Promises)
 	v.Promises = out.toPromiseViews(resp.Diagnosis.Promises)
 	v.Problems = toProblemViews(resp.Diagnosis.Problems)
+	v.Maintenance = toMaintenanceView(resp.Diagnosis.Maintenance)
 	v.Kept = <-keptData
 	if out.JSON {
 		return v.PromisesKept, out.Encode(v)
@@ -98,6 +99,9 @@ func showStatus(ctx context.Context, cl clusterpb.ClusterClient, out printer, ra
 		return false, err
 	}
 	if err := out.status(v, ranges); err != nil {
+		return false, err
+	}
+	if err := out.maintenance(resp.Diagnosis.Maintenance); err != nil {
 		return false, err
 	}
 	if err := out.kept(v.Kept); err != nil {
@@ -117,6 +121,7 @@ type statusView struct {
 	ShardGroups []groupStatusView `json:"shard_groups,omitempty"`
 	Problems    []problemView     `json:"problems,omitempty"`
 	Kept        []keptView        `json:"kept,omitempty"`
+	Maintenance *maintenanceView  `json:"maintenance,omitempty"`
 }
 
 type nodeView struct {

@@ -89,7 +89,13 @@ func (w waitFlags) follow(
 		}{toOpView(resp.Operation), append([]string{}, resp.Steps...)})
 	}
 	var b strings.Builder
-	if *w.dryRun {
+	if op := resp.Operation; op.Scheduled != nil {
+		verb := fmt.Sprintf("scheduled operation %d", op.OpId)
+		if *w.dryRun {
+			verb = "would schedule"
+		}
+		fmt.Fprintf(&b, "%s: %s\n  %s\n", verb, out.nodes.WithNames(operation.Describe(op)), op.Waiting)
+	} else if *w.dryRun {
 		fmt.Fprintf(&b, "would start: %s\n", out.nodes.WithNames(operation.Describe(resp.Operation)))
 	} else if resp.Operation.Generation > 1 && resp.Operation.Rollout != nil { // the rollout existed already
 		fmt.Fprintf(&b, "operation %d: %s\n",

@@ -46,6 +46,10 @@ const (
 	// RequestTimeout.
 	DepartureTimeout = 10 * time.Second
 
+	// ShardTransferTimeout covers the minute that a database may take to prepare a hand-over, and the hand-over itself.
+	// With a shorter one, the caller would report a failure, and the leader would change afterwards.
+	ShardTransferTimeout = 75 * time.Second
+
 	// ServerWindowBytes is the flow control window: large enough for a snapshot chunk or a large response without a
 	// window update.
 	ServerWindowBytes = 1 << 20

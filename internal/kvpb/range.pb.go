@@ -3140,11 +3140,12 @@ func (x *RangeReport) GetNotServing() bool {
 
 // Verdicts is what one scheduler knows about the promises of its ranges.
 type Verdicts struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Totals        []*VerdictTotal        `protobuf:"bytes,1,rep,name=totals,proto3" json:"totals,omitempty"`
-	Repairs       []*RepairProgress      `protobuf:"bytes,2,rep,name=repairs,proto3" json:"repairs,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Totals         []*VerdictTotal        `protobuf:"bytes,1,rep,name=totals,proto3" json:"totals,omitempty"`
+	Repairs        []*RepairProgress      `protobuf:"bytes,2,rep,name=repairs,proto3" json:"repairs,omitempty"`
+	AwaitingWindow []string               `protobuf:"bytes,3,rep,name=awaiting_window,json=awaitingWindow,proto3" json:"awaiting_window,omitempty"` // the goals of the planner that wait for the maintenance window
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Verdicts) Reset() {
@@ -3187,6 +3188,13 @@ func (x *Verdicts) GetTotals() []*VerdictTotal {
 func (x *Verdicts) GetRepairs() []*RepairProgress {
 	if x != nil {
 		return x.Repairs
+	}
+	return nil
+}
+
+func (x *Verdicts) GetAwaitingWindow() []string {
+	if x != nil {
+		return x.AwaitingWindow
 	}
 	return nil
 }
@@ -4382,10 +4390,11 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\n" +
 	"NeedsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"z\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xa3\x01\n" +
 	"\bVerdicts\x124\n" +
 	"\x06totals\x18\x01 \x03(\v2\x1c.cairn.range.v1.VerdictTotalR\x06totals\x128\n" +
-	"\arepairs\x18\x02 \x03(\v2\x1e.cairn.range.v1.RepairProgressR\arepairs\"\x90\x06\n" +
+	"\arepairs\x18\x02 \x03(\v2\x1e.cairn.range.v1.RepairProgressR\arepairs\x12'\n" +
+	"\x0fawaiting_window\x18\x03 \x03(\tR\x0eawaitingWindow\"\x90\x06\n" +
 	"\fVerdictTotal\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x14\n" +

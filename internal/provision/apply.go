@@ -25,6 +25,7 @@ type Change struct {
 // ApplyOptions are the choices of one call of Apply.
 type ApplyOptions struct {
 	DryRun      bool     // only find the differences
+	Later       bool     // with DryRun: the real run follows unattended, so refuse what it would refuse
 	DeleteAllOf []string // the objects with data that the user has confirmed to delete, if they are declared absent
 	MayWeaken   bool     // the user has confirmed policies that weaken a promise
 }

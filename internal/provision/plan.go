@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/internal/provision/declaration"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/meta/rollout"
 )
 
 // This file compares a declaration with the cluster. It changes nothing, and records each mistake in applier.problems.
@@ -114,7 +115,7 @@ func (a *applier) planPolicy(
 		a.warnf("%s", w)
 	}
 	for _, w := range resp.GetWeakened() {
-		if a.MayWeaken || a.DryRun {
+		if a.MayWeaken || a.DryRun && !a.Later {
 			a.warnf("%s", w.What)
 		} else {
 			a.problemf(path, "%s: confirm with cairn apply --yes, or the chart's value acceptWeakerPromise", w.What)
@@ -271,9 +272,14 @@ func (a *applier) planSettings(ctx context.Context, g *declaration.Group, exists
 	if err != nil || len(differences) == 0 {
 		return nil, err
 	}
-	gates := a.cfg.Gates
+	gates := &metapb.RolloutPolicy{}
+	proto.Merge(gates, a.cfg.Gates)
 	if !exists { // no server could show a fault yet
 		gates = &metapb.RolloutPolicy{Stages: []string{"100%"}, SettleMillis: 1, BakeMillis: 3000, MaxSlowdown: -1}
+	}
+	disturbs := func(d rollout.SettingChange) bool { return costOf(review, d.Path) != reloadCost }
+	if !exists || !slices.ContainsFunc(differences, disturbs) {
+		gates.IgnoreWindow = true // no client notices the rollout
 	}
 	latest := stable
 	rollOut := func(what, text string) {
@@ -301,6 +307,9 @@ func (a *applier) planSettings(ctx context.Context, g *declaration.Group, exists
 	return steps, nil
 }
 
+// reloadCost is the cost of a setting that a server takes over while it runs.
+const reloadCost = "reload"
+
 // costOf returns the cost of changing the setting at a path of rollout.SettingChange, which may start with an overlay.
 func costOf(review *metapb.Review, path string) string {
 	path = path[strings.LastIndex(path, " ")+1:]
@@ -309,7 +318,7 @@ func costOf(review *metapb.Review, path string) string {
 			return cost.Text
 		}
 	}
-	return "reload"
+	return reloadCost
 }
 
 // review lets the agents of a group check its declaration, and returns their combined result.

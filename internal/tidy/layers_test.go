@@ -110,6 +110,7 @@ var sameLayer = map[string][]string{
 	"internal/memory": {"internal/assert"},
 	"internal/nodepb": {"api", "internal/kvpb"},
 	"internal/tidy":   {"internal/base"},
+	"node":            {"internal/provision"},
 	"node/admin":      {"node/service"},
 	"node/console":    {"node/inspect"},
 	"node/etcdapi":    {"node/service"},

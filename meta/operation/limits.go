@@ -23,4 +23,12 @@ const (
 	// maxNodes limits the nodes of an operation. One transaction updates their records together with the operation, so
 	// this is below MaxTxnOps.
 	maxNodes = 100
+	// MaxLateness is how late a scheduled operation may start. A cluster that was down must not carry out the work of
+	// the night in the morning.
+	MaxLateness = 10 * time.Minute
+	// maxScheduleAhead catches a mistyped year.
+	maxScheduleAhead = 366 * 24 * time.Hour
+	// maxScheduled and maxScheduledBytes limit the scheduled operations, because every step of an operation reads all.
+	maxScheduled      = 64
+	maxScheduledBytes = 128 << 10
 )

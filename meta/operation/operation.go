@@ -31,6 +31,7 @@ const (
 	relocate     = metapb.OperationKind_OPERATION_KIND_RELOCATE
 	hold         = metapb.OperationKind_OPERATION_KIND_HOLD
 	rollout      = metapb.OperationKind_OPERATION_KIND_ROLLOUT
+	scheduled    = metapb.OperationKind_OPERATION_KIND_SCHEDULED
 
 	running   = metapb.OperationState_OPERATION_STATE_RUNNING
 	paused    = metapb.OperationState_OPERATION_STATE_PAUSED
@@ -63,11 +64,21 @@ func Kind(k metapb.OperationKind) string { return lower("OPERATION_KIND_", k.Str
 // State returns the name of a state for display.
 func State(s metapb.OperationState) string { return lower("OPERATION_STATE_", s.String()) }
 
+// StateOf returns the name of an operation's state for display. It is "scheduled" until the operation's time has come.
+func StateOf(op *metapb.Operation) string {
+	if IsPending(op) {
+		return "scheduled"
+	}
+	return State(op.State)
+}
+
 func lower(prefix, name string) string { return strings.ToLower(strings.TrimPrefix(name, prefix)) }
 
 // Describe returns a short description, such as "decommission n3, n4".
 func Describe(op *metapb.Operation) string {
 	switch r := op.Rollout; {
+	case op.Scheduled != nil:
+		return describeScheduled(op.Scheduled)
 	case op.Replacement != nil:
 		return describeReplacement(op.Replacement)
 	case r.GetKind() == metapb.RolloutKind_ROLLOUT_KIND_CONFIG:

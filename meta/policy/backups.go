@@ -42,7 +42,7 @@ func scheduleKey(name, about string, field func(*metapb.PolicyRecord) *string) K
 
 // checkSchedules validates the schedules of a record that was not built with Set.
 func checkSchedules(p *metapb.PolicyRecord) error {
-	for _, k := range backupKeys() {
+	for _, k := range append(backupKeys(), windowKey()) {
 		if err := k.set(&metapb.PolicyRecord{}, k.Get(p)); err != nil {
 			return malformed(fmt.Sprintf("%s=%s: %v", k.Name, k.Get(p), err), "give "+k.Takes)
 		}

@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -12,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/calendar"
 )
 
 // Key is a policy setting.
@@ -196,6 +198,29 @@ func movementKeys() []Key {
 		onOffKey("balance", "whether Cairn moves replicas to balance the nodes",
 			func(p *metapb.PolicyRecord) *bool { return &ensureCluster(p).NoBalance },
 		).withDetails("Cairn replaces the replicas of failed nodes even if this is off."),
+		windowKey(),
+	}
+}
+
+func windowKey() Key {
+	return Key{
+		Name:  "maintenance_window",
+		About: "when voluntary switchovers and moves may start (default: always)",
+		Details: "Outside the window, balancing, the preferences for leaders and replicas, and rollouts wait. " +
+			"Repairs, failovers and rollbacks never wait, and neither does a transfer, a move or a drain that you " +
+			"request. The days and the time zone are optional: the default is every day, in UTC.",
+		Takes: "days, hours and a time zone such as 'Sat,Sun 02:00-05:00 Europe/Berlin'",
+		Get:   func(p *metapb.PolicyRecord) string { return cmp.Or(p.GetCluster().GetMaintenanceWindow(), unset) },
+		set: func(p *metapb.PolicyRecord, value string) error {
+			if value == unset {
+				value = ""
+			}
+			if _, err := calendar.ParseWindow(value); err != nil {
+				return err
+			}
+			ensureCluster(p).MaintenanceWindow = value
+			return nil
+		},
 	}
 }
 

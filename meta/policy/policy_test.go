@@ -21,7 +21,7 @@ func TestSetRoundTrips(t *testing.T) {
 		"replicas=5", "constraints=+region=eu:2,-zone=a,~ssd", "leaders=+zone=b",
 		"replace_after=5m", "failed_share=33.3%",
 		"failed_tier=zone", "moves_per_node=4", "moves=16", "snapshot_rate=64MiB",
-		"pause_latency=250%", "imbalance=2.5%", "balance=off",
+		"pause_latency=250%", "imbalance=2.5%", "balance=off", "maintenance_window=Sat 02:00-05:00 Europe/Berlin",
 	} {
 		p := &metapb.PolicyRecord{}
 		if err := Set(p, a); err != nil {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/operation"
 )
 
 // Driver carries out the rollouts on the leader of `sys`. Use a new Driver for each term. Its state is not stored: the
@@ -216,8 +217,12 @@ func (d *Driver) rolloutOf(document string) *metapb.Operation {
 
 // NeedsSurvey reports whether the next Step needs a full Survey, which is expensive because it asks all nodes about all
 // ranges. Otherwise Step calls only the Survey's Began.
-func (d *Driver) NeedsSurvey(now base.Instant) bool {
+func (d *Driver) NeedsSurvey(now base.Instant, nowMicros int64) bool {
+	isClosed := d.state.Window.ClosedUntil(time.UnixMicro(nowMicros)).After(time.UnixMicro(nowMicros).Add(surveyLead))
 	return slices.ContainsFunc(d.state.Rollouts(), func(op *metapb.Operation) bool {
+		if isClosed && operation.AwaitsWindow(op) {
+			return false
+		}
 		r, m := op.Rollout, d.rollouts[op.OpId]
 		settling := r.Phase == reserved && now.Sub(m.since) < millis(r.Policy.SettleMillis)
 		return op.State == running && !settling && (r.Phase != baking || r.Kind != config || m.mayLackRequests(r))

@@ -78,4 +78,7 @@ const (
 	MaxDocuments = 64
 	// maxCauses limits the number of schema violations that one error message lists.
 	maxCauses = 5
+	// surveyLead is how long before the maintenance window opens a waiting rollout needs surveys again. It exceeds the
+	// time between NeedsSurvey and Step.
+	surveyLead = time.Minute
 )

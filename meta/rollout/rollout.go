@@ -48,6 +48,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/calendar"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/operation"
 )
@@ -79,6 +80,7 @@ type State struct {
 	Documents  []*metapb.Document
 	// FinalizeAfter is how long all nodes must run a new version before it is finalized automatically; 0 means never.
 	FinalizeAfter time.Duration
+	Window        calendar.Window // no batch starts while it is closed; see operation.AwaitsWindow
 }
 
 // Change is a set of records to write atomically, on the condition that no record of the State has changed, and none

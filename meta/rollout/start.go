@@ -191,8 +191,8 @@ func documentAfterRollout(d *metapb.Document, r *metapb.Rollout) *metapb.Documen
 		d.Previous = d.Stable
 	}
 	d.Stable, d.TtlMillis, d.Policy = r.To, r.TtlMillis, proto.CloneOf(r.Policy)
-	d.Policy.Force = false      // --force applies to one rollout only
-	if d.Stable == d.Previous { // expiry would only restore the same version
+	d.Policy.Force, d.Policy.IgnoreWindow = false, false // --force and --now apply to one rollout only
+	if d.Stable == d.Previous {                          // expiry would only restore the same version
 		d.TtlMillis = 0
 	}
 	d.Features = union(d.Features, r.Features)

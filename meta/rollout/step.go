@@ -101,6 +101,9 @@ func (s *step) reserve() *Change {
 	if len(candidates) == 0 {
 		return s.end(left)
 	}
+	if why := s.state.Window.Obstacle(s.nowMicros); why != "" && operation.AwaitsWindow(s.record) {
+		return s.wait("%s", why)
+	}
 	slices.SortStableFunc(candidates, func(a, b uint64) int {
 		return cmp.Compare(s.canaryRating(b), s.canaryRating(a))
 	})

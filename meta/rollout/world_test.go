@@ -212,7 +212,7 @@ func (w *world) drive(d *driver) {
 	if d.survey == nil && d.proposed == nil && d == w.leader() {
 		d.read = w.sys
 		d.SetState(w.now, d.read)
-		d.survey = w.survey(d.NeedsSurvey(w.now))
+		d.survey = w.survey(d.NeedsSurvey(w.now, 0 /* nowMicros */))
 		if delayed() {
 			return
 		}

@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/meta/calendar"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/operation"
@@ -383,10 +384,21 @@ func (s *Scheduler) SetPolicies(records []*metapb.PolicyRecord) {
 	}
 	s.policy, s.busyThreshold = Policies(records, shards...), busyThresholdOf(records)
 	s.policyRecords, s.policyOutdated = records, false
+	s.window = calendar.WindowOf(records)
+	s.policy.WindowClosed = s.window.Obstacle(s.wallMicros)
 	s.snap.SetPolicy(s.policy)
 	s.nextDebtChange = 0 // replace_after may have changed
 	for _, id := range slices.Sorted(maps.Keys(s.nodes)) {
 		s.updateNode(id)
+	}
+}
+
+// SetWallClock sets the Unix time, which decides whether the maintenance window is open. Call it before each Step.
+// Decisions in flight continue when the window closes.
+func (s *Scheduler) SetWallClock(unixMicros int64) {
+	s.wallMicros = unixMicros
+	if s.window.Obstacle(unixMicros) != s.policy.WindowClosed {
+		s.SetPolicies(s.policyRecords)
 	}
 }
 

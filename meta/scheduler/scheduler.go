@@ -38,6 +38,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/meta/calendar"
 )
 
 // Config configures a Scheduler.
@@ -145,6 +146,8 @@ type Scheduler struct {
 	policy         allocator.Policy
 	policyRecords  []*metapb.PolicyRecord
 	policyOutdated bool // a new shard may have inherited a placement that policy lacks
+	window         calendar.Window
+	wallMicros     int64 // Unix time, from SetWallClock
 	busyThreshold  busyThreshold
 	medianCapacity medianCapacity
 	relocations    map[base.RangeID]*metapb.Operation // running relocations

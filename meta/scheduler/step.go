@@ -249,5 +249,7 @@ func (s *Scheduler) Pending() (out []Entry) {
 	return out
 }
 
-// Withheld returns the blocked goals of the last pass.
-func (s *Scheduler) Withheld() []allocator.BlockedGoal { return s.lastBlockedGoals }
+// Withheld returns the blocked goals of the last pass, without those that only wait for the maintenance window.
+func (s *Scheduler) Withheld() []allocator.BlockedGoal {
+	return slices.DeleteFunc(slices.Clone(s.lastBlockedGoals), func(b allocator.BlockedGoal) bool { return b.Window })
+}

@@ -48,6 +48,11 @@ func (s *Scheduler) Verdicts() *kvpb.Verdicts {
 	}
 	out := Verdicts(s.snap, func(id base.RangeID) *metapb.RangeDescriptor { return s.ranges[id].desc })
 	out.Repairs = s.repairProgress()
+	for _, b := range s.lastBlockedGoals {
+		if b.Window {
+			out.AwaitingWindow = append(out.AwaitingWindow, GoalName(b.Goal))
+		}
+	}
 	return out
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -52,6 +53,9 @@ func (s *Cluster) Bundle(
 	local := sysrecords.Serializable(n.Router)
 	policies, policiesErr := sysrecords.Policies(out.Context(), local)
 	operations, operationsErr := sysrecords.Operations(out.Context(), local)
+	for _, op := range operations {
+		operation.WithoutDeclaration(op)
+	}
 	return errors.Join(policiesErr, operationsErr, addMessages(out, "policies.jsonl", policies...),
 		addMessages(out, "operations.jsonl", operations...))
 }

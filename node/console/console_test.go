@@ -96,7 +96,7 @@ func (*world) verdicts(context.Context) (*kvpb.Verdicts, error) {
 func (w *world) start(dir string) *Console {
 	inspector := inspect.New(inspect.Config{
 		Self: w, Members: w, Router: w, RoundTrip: func() time.Duration { return 0 }, Timeout: time.Second, Fanout: 1,
-		Verdicts: w.verdicts,
+		Verdicts: w.verdicts, UnixMicros: func() int64 { return time.Now().UnixMicro() },
 	})
 	c := New(Config{
 		Node: 1, Path: filepath.Join(dir, "console"), Store: w, Logger: slog.New(slog.DiscardHandler),

@@ -35,7 +35,7 @@ func describeOperation(op *metapb.Operation) operationEntry {
 	e := operationEntry{
 		Title:          operation.Describe(op),
 		Kind:           operation.Kind(op.Kind),
-		State:          operation.State(op.State),
+		State:          operation.StateOf(op),
 		Nodes:          op.Nodes,
 		Range:          op.RangeId,
 		Created:        op.CreatedUnixMicros / 1000,

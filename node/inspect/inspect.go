@@ -36,6 +36,8 @@ type Config struct {
 	Verdicts func(context.Context) (*kvpb.Verdicts, error)
 	// RoundTrip returns the usual round trip to other nodes.
 	RoundTrip func() time.Duration
+	// UnixMicros reads the wall clock.
+	UnixMicros func() int64
 	// Timeout limits the wait for a node's response to a status request, and Fanout the nodes that are asked at once.
 	Timeout time.Duration
 	Fanout  int
@@ -115,7 +117,11 @@ func (in *Inspector) Inspect(ctx context.Context, req Request) *Result {
 		if c.Verdicts == nil || diagnosis.SchedulersInDoubt(c.Members, c.Status) {
 			in.judgeReplicas(ctx, req, c)
 		}
-		c.Status.Diagnosis = &clusterpb.Diagnosis{Problems: diagnosis.Problems(c), Promises: diagnosis.Promises(c)}
+		c.Status.Diagnosis = &clusterpb.Diagnosis{
+			Problems:    diagnosis.Problems(c),
+			Promises:    diagnosis.Promises(c),
+			Maintenance: diagnosis.Maintenance(c, in.cfg.UnixMicros()),
+		}
 	}
 	return r
 }

@@ -57,7 +57,10 @@ func (n *lonelyNode) Page(
 
 func (n *lonelyNode) inspector() *Inspector {
 	noDelay := func() time.Duration { return 0 }
-	return New(Config{Self: n, Members: n, Router: n, RoundTrip: noDelay, Timeout: time.Second, Fanout: 1})
+	return New(Config{
+		Self: n, Members: n, Router: n, RoundTrip: noDelay, Timeout: time.Second, Fanout: 1,
+		UnixMicros: func() int64 { return time.Now().UnixMicro() },
+	})
 }
 
 func TestPlainStatusReadsNoRecords(t *testing.T) {

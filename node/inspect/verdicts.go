@@ -35,6 +35,7 @@ func AskSchedulers(ctx context.Context, rt *router.Router) (*kvpb.Verdicts, erro
 			}
 			all.Totals = append(all.Totals, resp.Verdicts.GetTotals()...)
 			all.Repairs = append(all.Repairs, resp.Verdicts.GetRepairs()...)
+			all.AwaitingWindow = append(all.AwaitingWindow, resp.Verdicts.GetAwaitingWindow()...)
 			key = end
 		}
 	}

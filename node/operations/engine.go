@@ -125,6 +125,8 @@ func (m *Manager) dispatch(ctx context.Context) (schedule, error) {
 // driverOf returns a driver for a stored operation.
 func (m *Manager) driverOf(op *metapb.Operation) driver {
 	switch {
+	case op.Scheduled != nil:
+		return m.scheduled
 	case op.Rollout != nil:
 		return m.rollouts
 	case op.Replacement != nil:

@@ -120,6 +120,8 @@ func (l *ledger) begin(ctx context.Context, d driver, req *request) (*metapb.Ope
 		p.steps = []string{fmt.Sprintf("already in progress as operation %d", op.OpId)}
 	case req.dryRun:
 		op.OpId = 0 // no operation was created
+	case op.Scheduled != nil:
+		l.recordEvent(op, op.Waiting)
 	default:
 		l.recordEvent(op, "started")
 	}

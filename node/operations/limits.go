@@ -68,4 +68,6 @@ const (
 	maxHold = 24 * time.Hour
 	// operationTries limits how often a transaction on `sys` is attempted if it keeps conflicting with others.
 	operationTries = 16
+	// scheduledPoll is how often the wall clock is read while an operation waits for its time.
+	scheduledPoll = time.Minute
 )

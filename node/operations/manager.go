@@ -10,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/shards/replacement"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -19,7 +20,7 @@ import (
 func (m *Manager) List(ctx context.Context, includeEnded bool) ([]*metapb.Operation, error) {
 	ops, err := sysrecords.Operations(ctx, m.cfg.Cluster)
 	for _, op := range ops {
-		m.withProgress(op)
+		m.withProgress(operation.WithoutDeclaration(op))
 	}
 	return slices.DeleteFunc(ops, func(op *metapb.Operation) bool {
 		return !includeEnded && !operation.Active(op)
@@ -32,7 +33,7 @@ func (m *Manager) Operation(ctx context.Context, id uint64) (*metapb.Operation, 
 	if err != nil {
 		return nil, err
 	}
-	return m.withProgress(op), nil
+	return m.withProgress(operation.WithoutDeclaration(op)), nil
 }
 
 // Begin starts an operation. If an identical operation is already active, Begin returns that operation instead. It
@@ -45,6 +46,9 @@ func (m *Manager) Begin(
 		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing operation"}
 	}
 	req := &request{op: proto.CloneOf(wanted), dryRun: dryRun}
+	if wanted.Scheduled != nil {
+		return m.schedule(ctx, req)
+	}
 	if wanted.Rollout != nil {
 		req.op.Rollout.Reason = "" // reserved for rollouts that Cairn starts itself
 		return m.ledger.begin(ctx, m.rollouts, req)
@@ -56,6 +60,22 @@ func (m *Manager) Begin(
 		}
 	}
 	return m.ledger.begin(ctx, m.moves, req)
+}
+
+// schedule is Begin for an operation that waits for a time.
+func (m *Manager) schedule(ctx context.Context, req *request) (op *metapb.Operation, steps []string, err error) {
+	if t := req.op.Scheduled.GetTransfer(); t != nil {
+		d, err := m.CheckTransfer(ctx, base.RangeID(t.RangeId), base.NodeID(t.ToNode))
+		if err != nil {
+			return nil, nil, err
+		}
+		if d.Shard == nil {
+			return nil, nil, refuse("only the transfer of a shard can be scheduled", "transfer the range now")
+		}
+		t.Shard = desc.ShardName(d)
+	}
+	op, steps, err = m.ledger.begin(ctx, m.scheduled, req)
+	return operation.WithoutDeclaration(op), steps, err
 }
 
 // BeginReplacement is Begin for a restore or an upgrade. It first lets the copies check the request, until ctx ends.
@@ -105,7 +125,7 @@ func (m *Manager) Change(
 	if err == nil && changed && op.Replacement.GetStep() != replacement.Discard { // its driver records the end
 		m.ledger.recordEvent(op, operation.State(op.State))
 	}
-	return op, err
+	return operation.WithoutDeclaration(op), err
 }
 
 // ChangeNode changes a node's record on behalf of an operator. If the change undoes a drain or decommission, the node

@@ -87,7 +87,8 @@ func (d *moveDriver) Step(ctx context.Context) (schedule, error) {
 	d.retain(r.ops)
 	next := idle
 	for _, op := range r.ops {
-		if op.Rollout != nil || op.Replacement != nil || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
+		hasOtherDriver := op.Rollout != nil || op.Replacement != nil || op.Scheduled != nil
+		if hasOtherDriver || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
 			continue
 		}
 		if err := d.advance(ctx, op, r); err != nil && ctx.Err() == nil {

@@ -1,6 +1,7 @@
 // Package operations stores operations, policies and configuration documents as records in `sys`, and drives the
-// operations. One engine (engine.go) runs three drivers: for rollouts (rollouts.go), for restores and upgrades of
-// shards (replacements.go), and for the others (moves.go). All of them write through ledger.go.
+// operations. One engine (engine.go) runs four drivers: for rollouts (rollouts.go), for restores and upgrades of
+// shards (replacements.go), for operations that wait for a time (scheduled.go), and for the others (moves.go). All of
+// them write through ledger.go.
 //
 // All state is in `sys`, so the managers of all nodes can work at the same time. An operation starts or ends in one
 // transaction over its record and those of its nodes (see meta/operation); if two requests change the same record, one
@@ -36,6 +37,8 @@ type Config struct {
 	Status func(context.Context) *clusterpb.StatusResponse
 	// Targets returns the last answer to this node's heartbeats, or nil.
 	Targets func() *metapb.Targets
+	// Perform runs a scheduled transfer, drill or apply until it is done or ctx ends, and describes the result.
+	Perform func(context.Context, *metapb.Scheduled) (outcome string, _ error)
 	// Settle is the wait between reserving nodes for a hold and checking that they are safe to stop. It defaults to
 	// operation.SettleTime.
 	Settle     time.Duration
@@ -62,6 +65,7 @@ type Manager struct {
 
 	moves        *moveDriver
 	rollouts     *rolloutDriver
+	scheduled    *scheduleDriver
 	replacements sync.Map // the IDs of the operations for which a replacementDriver runs
 }
 
@@ -83,6 +87,7 @@ func New(cfg Config) *Manager {
 	m.surveyor = surveyor{cfg: &m.cfg}
 	m.moves = &moveDriver{cfg: &m.cfg, ledger: m.ledger, surveyor: m.surveyor}
 	m.rollouts = &rolloutDriver{cfg: &m.cfg, ledger: m.ledger, surveyor: m.surveyor}
+	m.scheduled = &scheduleDriver{cfg: &m.cfg, ledger: m.ledger, rollouts: m.rollouts, wg: &m.wg}
 	return m
 }
 
@@ -90,6 +95,7 @@ func New(cfg Config) *Manager {
 func (m *Manager) Start() {
 	m.wg.Go(func() { m.loop("moves", m.moves.Step) })
 	m.wg.Go(func() { m.loop("rollouts", m.rollouts.Step) })
+	m.wg.Go(func() { m.loop("scheduled", m.scheduled.Step) })
 	m.wg.Go(func() { m.loop("dispatch", m.dispatch) })
 	m.wg.Go(func() { m.loop("promises", (&promiseKeeper{cfg: &m.cfg, ledger: m.ledger}).Step) })
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/calendar"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/rollout"
@@ -40,6 +41,7 @@ func (r *records) rolloutState() *rollout.State {
 		Nodes:         r.nodes,
 		Documents:     r.documents,
 		FinalizeAfter: time.Duration(clusterRecord(r.policies).Cluster.GetFinalizeAfterMillis()) * time.Millisecond,
+		Window:        calendar.WindowOf(r.policies),
 	}
 }
 
@@ -148,5 +150,5 @@ func (r *records) checkSuccessor(op *metapb.Operation) {
 	old, err := r.operation(op.OpId)
 	assert.Debug(err == nil && operation.Active(old), "an operation changes after it has ended")
 	assert.Debug(op.Generation > old.GetGeneration(), "an operation is replaced by a record that is not newer")
-	assert.Debug(op.Kind == old.GetKind(), "an operation changes its kind")
+	assert.Debug(op.Kind == old.GetKind() || old.GetScheduled() != nil, "an operation changes its kind")
 }

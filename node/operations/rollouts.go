@@ -77,7 +77,11 @@ func (d *rolloutDriver) Start(ctx context.Context, req *request, r *records) (_ 
 	if req.dryRun {
 		survey.collect(ctx, d.surveyor, r)
 	}
-	return plan{change: operation.Change{Op: op}, steps: rollout.Plan(s, op, &survey), needsAllUnchanged: true}, nil
+	steps := rollout.Plan(s, op, &survey)
+	if why := s.Window.Obstacle(d.cfg.UnixMicros()); why != "" && operation.AwaitsWindow(op) {
+		steps = slices.Insert(steps, 0, "waits because "+why+"; a rollout with --now does not wait")
+	}
+	return plan{change: operation.Change{Op: op}, steps: steps, needsAllUnchanged: true}, nil
 }
 
 // Cancel implements driver.
@@ -128,7 +132,7 @@ func (d *rolloutDriver) Step(ctx context.Context) (schedule, error) {
 	state, survey, needed := r.rolloutState(), &rolloutSurvey{cluster: &cluster{}}, false
 	inTerm(func(now base.Instant) {
 		termCore.SetState(now, state)
-		survey.began, needed = now, termCore.NeedsSurvey(now)
+		survey.began, needed = now, termCore.NeedsSurvey(now, d.cfg.UnixMicros())
 	})
 	if needed {
 		survey.collect(stepCtx, d.surveyor, r)

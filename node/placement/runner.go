@@ -143,6 +143,7 @@ func (r *runner) refresh() error {
 	descriptor, nodes, storedChanged, calls := r.descriptor, r.nodesChanged, r.sysStateChanged, r.calls
 	r.nodesChanged, r.sysStateChanged, r.calls = false, false, nil
 	r.mu.Unlock()
+	r.scheduler.SetWallClock(r.placement.cfg.UnixMicros())
 	if storedChanged {
 		r.placement.mu.Lock()
 		stored := r.placement.sysState

@@ -74,6 +74,10 @@ func (s *Server) SetHTTPHandler(newHandler func(*grpc.ClientConn) (http.Handler,
 	return nil
 }
 
+// OwnConn returns the in-process connection to the server, once it serves HTTP. Each call is made for the caller of its
+// context: see caller.NewContext.
+func (s *Server) OwnConn() grpc.ClientConnInterface { return s.web.conn }
+
 type httpRequestKey struct{}
 
 // serve serves a request. The responses of the gRPC calls that it makes count against the HTTP connection's budget for

@@ -158,6 +158,8 @@ func FuzzCountParts(f *testing.F) {
 // checksumAcceptor admits all callers without TLS.
 type checksumAcceptor struct{ secureAcceptor }
 
+func (checksumAcceptor) Origin(net.Conn) (host string, node bool) { return "", false }
+
 func (checksumAcceptor) AcceptPlain(net.Conn) error { return nil }
 
 func (checksumAcceptor) AcceptChecksums(c net.Conn) (net.Conn, error) {

@@ -147,6 +147,10 @@ func (m *Method) neededBy(req any, u *user) Permissions {
 		if r.HoldMicros > 0 {
 			return Operator
 		}
+	case *clusterpb.StartOperationRequest:
+		if r.Operation.GetScheduled().GetApply() != nil {
+			return Admin
+		}
 	case *clusterpb.ChangeNodeRequest:
 		if r.Change == clusterpb.NodeChange_NODE_CHANGE_REMOVE {
 			return Admin
