@@ -29,7 +29,8 @@ if the cluster has only one. The drill writes numbered rows to a scratch area, a
               deletes the result. The follower needs room for a second copy. TIME is the duration.
 
 Each part then looks for every acknowledged row. A part is skipped if a copy is behind. cairn status reports a part
-that has failed until it passes, and the console shows the last results. Without --at, the drill ends with this command.`
+that has failed until it passes, and the console shows the last results. The drill ends with this command,
+unless --at leaves it with the cluster.`
 
 func newDrill(e cli.Env) *cobra.Command {
 	c := &cobra.Command{

@@ -219,7 +219,7 @@ var metricSections = []struct{ title, pattern string }{
 	{"The cluster", `^cairn_(nodes|health|heartbeats|peer|failovers|leases|problems|last_drill)`},
 	{"Promises", `^cairn_promise_`},
 	{"Shards of your database", `^cairn_shard_`},
-	{"Requests and client leases", `^cairn_(keyspace|put|requests|responses?|client)_|^grpc_`},
+	{"Requests and client leases", `^cairn_(keyspace|put|requests?|responses?|client)_|^grpc_`},
 	{"Watches", `^cairn_watch`},
 	{"Storage", `^cairn_(store|disk|sync|loop)_`},
 	{"Ranges, placement and operations", `^cairn_(ranges|replicas|splits|snapshot|placement|operations)`},

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"runtime"
@@ -199,4 +200,20 @@ func allocatedBytes() uint64 {
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	return m.TotalAlloc
+}
+
+func TestStreamOverHTTPLimitsEachMessage(t *testing.T) {
+	message := func(keyBytes int) string {
+		return `{"create_request":{"key":"` + strings.Repeat("A", keyBytes) + `"}}`
+	}
+	text := strings.Repeat(message(httpStreamMessageBytes/2), 10) + message(3*httpStreamMessageBytes)
+	decoder := new(marshaler).NewDecoder(&streamBody{ReadCloser: io.NopCloser(strings.NewReader(text))})
+	for i := range 10 {
+		if err := decoder.Decode(&pb.WatchRequest{}); err != nil {
+			t.Fatalf("message %d: %v", i, err)
+		}
+	}
+	if err := decoder.Decode(&pb.WatchRequest{}); !errors.Is(err, errLargeStreamMessage) {
+		t.Errorf("a large message: got %v, want %v", err, errLargeStreamMessage)
+	}
 }
