@@ -2,6 +2,7 @@ package node
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -31,6 +32,8 @@ func (n *Node) newVault(m *member) *vault.Vault {
 			Host:    host,
 			Storage: func() (shard.Securable, error) { return m.shards.Securable(g.Name) },
 			Names:   func() ([]string, bool) { return m.delivery.HostNames(n.documentOf(g.Name), g.Name) },
+
+			ApplySecrets: func(ctx context.Context) error { return m.delivery.ApplySecrets(ctx, g.Name) },
 		})
 	}
 	return vault.New(vault.Config{
@@ -59,6 +62,8 @@ func (n *Node) newDeclarations(m *member) *declare.Service {
 		Secrets:    m.vault.Secrets,
 		Sync:       m.vault.Sync,
 		UnixMicros: n.clock.UnixMicros,
+
+		ApplySecrets: m.delivery.ApplySecrets,
 	})
 }
 

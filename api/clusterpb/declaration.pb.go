@@ -329,12 +329,14 @@ func (x *DeclareLocallyResponse) GetResponse() *DeclareObjectsResponse {
 }
 
 type DeclareObjectsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
-	Objects       []byte                 `protobuf:"bytes,3,opt,name=objects,proto3" json:"objects,omitempty"` // a JSON object; empty: only read the present objects
-	DryRun        bool                   `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	DeleteAllOf   []string               `protobuf:"bytes,5,rep,name=delete_all_of,json=deleteAllOf,proto3" json:"delete_all_of,omitempty"` // objects with data, such as databases, that may be removed
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Group       string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Shard       uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Objects     []byte                 `protobuf:"bytes,3,opt,name=objects,proto3" json:"objects,omitempty"` // a JSON object; empty: only read the present objects
+	DryRun      bool                   `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DeleteAllOf []string               `protobuf:"bytes,5,rep,name=delete_all_of,json=deleteAllOf,proto3" json:"delete_all_of,omitempty"` // objects with data, such as databases, that may be removed
+	// Declare nothing, but fail unless the leader's settings have the present values of the group's secrets.
+	CheckSecrets  bool `protobuf:"varint,6,opt,name=check_secrets,json=checkSecrets,proto3" json:"check_secrets,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -402,6 +404,13 @@ func (x *DeclareObjectsRequest) GetDeleteAllOf() []string {
 		return x.DeleteAllOf
 	}
 	return nil
+}
+
+func (x *DeclareObjectsRequest) GetCheckSecrets() bool {
+	if x != nil {
+		return x.CheckSecrets
+	}
+	return false
 }
 
 type DeclareObjectsResponse struct {
@@ -656,13 +665,14 @@ const file_api_clusterpb_declaration_proto_rawDesc = "" +
 	"\x15DeclareLocallyRequest\x12E\n" +
 	"\arequest\x18\x01 \x01(\v2+.cairn.declaration.v1.DeclareObjectsRequestR\arequest\"b\n" +
 	"\x16DeclareLocallyResponse\x12H\n" +
-	"\bresponse\x18\x01 \x01(\v2,.cairn.declaration.v1.DeclareObjectsResponseR\bresponse\"\x9a\x01\n" +
+	"\bresponse\x18\x01 \x01(\v2,.cairn.declaration.v1.DeclareObjectsResponseR\bresponse\"\xbf\x01\n" +
 	"\x15DeclareObjectsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x18\n" +
 	"\aobjects\x18\x03 \x01(\fR\aobjects\x12\x17\n" +
 	"\adry_run\x18\x04 \x01(\bR\x06dryRun\x12\"\n" +
-	"\rdelete_all_of\x18\x05 \x03(\tR\vdeleteAllOf\"I\n" +
+	"\rdelete_all_of\x18\x05 \x03(\tR\vdeleteAllOf\x12#\n" +
+	"\rcheck_secrets\x18\x06 \x01(\bR\fcheckSecrets\"I\n" +
 	"\x16DeclareObjectsResponse\x12/\n" +
 	"\x06result\x18\x01 \x01(\v2\x17.cairn.meta.v1.DeclaredR\x06result\"j\n" +
 	"\x10DeclarationsLock\x12\x0e\n" +

@@ -65,7 +65,8 @@ func newSecretSet(e cli.Env) *cobra.Command {
 		Short: "Store a secret from the standard input",
 		Long: `Store the standard input as a secret, without its last newline. The group need not exist yet.
 
-The backup tool uses a new value at once. The password of a role changes with the next cairn apply.`,
+The group's settings, such as the users of Valkey, and the backup tool use a new value at once, on all nodes and
+without a rollout. The password of a role of PostgreSQL changes with the next cairn apply.`,
 		Example: `  cairn secret set pg/shop < shop.password
   cairn secret set pg/s3-key-secret`,
 		Args:              cobra.ExactArgs(1),
@@ -126,11 +127,11 @@ func terminalOf(in io.Reader) (fd int, ok bool) {
 
 // groupNodesBehind is like nodesBehind, for the responses of the service Vault.
 func (p printer) groupNodesBehind(reasons map[uint64]string) (ids []uint64, note string) {
-	var nodes []*clusterpb.NodeCertificate
-	for _, id := range slices.Sorted(maps.Keys(reasons)) {
-		nodes = append(nodes, &clusterpb.NodeCertificate{NodeId: id, Error: reasons[id]})
+	ids = append([]uint64{}, slices.Sorted(maps.Keys(reasons))...)
+	for _, id := range ids {
+		note += fmt.Sprintf("%s has not applied the change yet: %s\n", p.nodes.Name(id), reasons[id])
 	}
-	return p.nodesBehind(nodes)
+	return ids, note
 }
 
 // secretView is a row of cairn secret ls. Scripts rely on its JSON: fields may only be added.

@@ -91,6 +91,9 @@ func (p *Provisioner) Provision(ctx context.Context, db Database) (changed bool,
 	if err != nil {
 		return false, err
 	}
+	if err := p.awaitSecrets(ctx, db); err != nil {
+		return false, err
+	}
 	if err := db.Reached(Applied); err != nil {
 		return false, err
 	}
@@ -145,6 +148,22 @@ func (p *Provisioner) storeSecrets(ctx context.Context, db Database) error {
 		}
 	}
 	return nil
+}
+
+// awaitSecrets waits until the primary's settings have the new secrets, because the caller is about to hand them to
+// clients. A changed secret changes no declaration, so Apply has not waited for it.
+func (p *Provisioner) awaitSecrets(ctx context.Context, db Database) error {
+	if len(db.Secrets) == 0 {
+		return nil
+	}
+	return p.Await(ctx, func(ctx context.Context) (string, error) {
+		req := &clusterpb.DeclareObjectsRequest{Group: db.Group, CheckSecrets: true}
+		_, err := p.declarations.DeclareObjects(ctx, req)
+		if status.Code(err) == codes.FailedPrecondition {
+			return status.Convert(err).Message(), nil
+		}
+		return "", err
+	})
 }
 
 // create gives the group its first data. It reports false if the group had it already.

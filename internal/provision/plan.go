@@ -260,7 +260,7 @@ func (a *applier) planSettings(ctx context.Context, g *declaration.Group, exists
 		if err := a.refusal(g.Path("settings"), err); err != nil {
 			return nil, err
 		}
-	} else if g.Objects == nil && exists {
+	} else if g.Objects == nil && exists && len(rollout.SecretNames([]byte(stable))) == 0 { // a secret may be new
 		return nil, nil
 	}
 	if len(differences) == 0 {

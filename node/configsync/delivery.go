@@ -7,6 +7,7 @@
 //
 //	delivery.go   the loop; start here
 //	documents.go  applying a document, and watching it
+//	secrets.go    applying a secret that has changed
 //	stored.go     what the node remembers across restarts
 //	inspect.go    the report
 //	handover.go   leaders that need a restart for their settings
@@ -92,6 +93,9 @@ type Delivery struct {
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 
+	// passRequests wakes run like wake. run closes the channel that it receives when it has configured the receivers.
+	passRequests chan chan struct{}
+
 	// Only the goroutine of run uses these fields. The keys of the maps are indexes into cfg.Receivers.
 	lastAccepted map[int]shard.Config // the configuration that each receiver has accepted last
 	secrets      rollout.Secrets      // the secrets of all receivers at the last inspection
@@ -110,6 +114,7 @@ func New(cfg Config) *Delivery {
 		cfg:          cfg,
 		wake:         make(chan struct{}, 1),
 		ready:        make(chan struct{}),
+		passRequests: make(chan chan struct{}),
 		core:         rollout.NewNode(cfg.Incarnation),
 		lastAccepted: map[int]shard.Config{},
 		report:       &metapb.NodeReport{},
@@ -199,6 +204,7 @@ func (d *Delivery) run() {
 	}
 	tick := time.NewTicker(inspectInterval)
 	defer tick.Stop()
+	var requested chan struct{}
 	for ready := sync.OnceFunc(func() { close(d.ready) }); ; {
 		t := d.Targets()
 		if t == nil {
@@ -211,12 +217,18 @@ func (d *Delivery) run() {
 		}
 		for _, target := range t.Documents {
 			d.apply(target)
+			d.applySecrets(target)
+		}
+		if requested != nil {
+			close(requested)
+			requested = nil
 		}
 		ready()
 		report := d.inspect(t)
 		d.withLock(func() { d.report = report })
 		select {
 		case <-d.wake:
+		case requested = <-d.passRequests:
 		case <-tick.C:
 			d.withLock(d.core.Retry)
 		case <-d.ctx.Done():

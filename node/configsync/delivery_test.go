@@ -445,3 +445,44 @@ func TestStableVersionWithSameSettingsCallsNoReceiver(t *testing.T) {
 		}
 	})
 }
+
+func TestChangedSecretReachesReceiversWithoutRollout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		setSecret := func(value string) {
+			if err := writeState(filepath.Join(dir, "secrets", "k"), []byte(value)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		setSecret("first")
+		n := startNode(t, dir, "key: ${secret:k}")
+		n.tell(1, 0)
+		apply := func(value, wantError string) {
+			t.Helper()
+			setSecret(value)
+			if err := n.ApplySecrets(t.Context(), "b"); !strings.Contains(fmt.Sprint(err), wantError) {
+				t.Errorf("secret %q: got %v, want %s", value, err, wantError)
+			}
+			synctest.Wait()
+		}
+		apply("second", "<nil>")
+		n.want(`{"key":"second"}`, `{"key":"second"}`)
+
+		n.secondDB.set(func() { n.secondDB.busy = true })
+		apply("third", "not in force")
+		n.secondDB.set(func() { n.secondDB.busy = false })
+		time.Sleep(inspectInterval)
+		synctest.Wait()
+		n.want(`{"key":"third"}`, `{"key":"third"}`)
+
+		apply("bad", `cannot use {"key":"(secret)"}`)
+		n.secondDB.set(func() { n.secondDB.calls = 0 })
+		time.Sleep(3 * inspectInterval)
+		synctest.Wait()
+		if s := n.Report().Documents[0]; !strings.Contains(s.Pending, "not in force") || n.secondDB.calls > 0 {
+			t.Errorf("got %v after %d calls, want the refusal, and no further call", s, n.secondDB.calls)
+		}
+		apply("third", "<nil>")
+		n.want(`{"key":"third"}`, `{"key":"third"}`)
+	})
+}

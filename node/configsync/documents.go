@@ -23,8 +23,9 @@ type version struct {
 	Text     string
 	Features []string
 
-	parsed *rollout.Document
-	stored bool
+	parsed  *rollout.Document
+	stored  bool
+	secrets secretsState // guarded by Delivery.mu
 }
 
 // noVersion returns the version of a document that was never rolled out.
@@ -54,6 +55,7 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	fetched := err == nil
 	if fetched {
 		assert.Debug(v.Number == t.Version, "the receivers get another version than the target")
+		v.secrets.values, _ = d.readSecrets(t.Name, v) // configure reports one that is missing
 		err = d.configure(t.Name, v, t.OpId != 0)
 	}
 	if err == nil {

@@ -33,6 +33,9 @@ func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
 	statuses := map[string]*metapb.DocumentStatus{}
 	for _, target := range t.Documents {
 		d.withLock(func() { statuses[target.Name] = d.core.Status(target) })
+		if err := d.secretsStateOf(target.Name).err; err != nil {
+			statuses[target.Name].Pending = cmp.Or(statuses[target.Name].Pending, clip(err.Error()))
+		}
 		report.Documents = append(report.Documents, statuses[target.Name])
 	}
 	if len(t.Rollouts) > 0 {

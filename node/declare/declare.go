@@ -44,8 +44,10 @@ type Config struct {
 	Secret  func(group, name string) (string, error)
 	Secrets func(group string) map[string]string
 	// Sync brings the secrets of a group, and the certificate of its storage, up to date.
-	Sync       func(ctx context.Context, group string) error
-	UnixMicros func() int64
+	Sync func(ctx context.Context, group string) error
+	// ApplySecrets returns when the settings of a group have those secrets.
+	ApplySecrets func(ctx context.Context, group string) error
+	UnixMicros   func() int64
 }
 
 // Service implements clusterpb.DeclarationsServer and its peer service. It is safe for concurrent use.

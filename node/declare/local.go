@@ -57,6 +57,14 @@ func (s *Service) DeclareLocally(
 	ctx context.Context, local *clusterpb.DeclareLocallyRequest,
 ) (*clusterpb.DeclareLocallyResponse, error) {
 	req := cmp.Or(local.Request, &clusterpb.DeclareObjectsRequest{})
+	if req.CheckSecrets || len(rollout.SecretNames(req.Objects)) > 0 { // the node may have missed a change
+		if err := s.cfg.Sync(ctx, req.Group); err != nil {
+			return nil, err
+		}
+	}
+	if req.CheckSecrets {
+		return &clusterpb.DeclareLocallyResponse{}, s.cfg.ApplySecrets(ctx, req.Group)
+	}
 	storage, err := s.cfg.Storage(req.Group)
 	if storage == nil {
 		return &clusterpb.DeclareLocallyResponse{}, err

@@ -24,6 +24,7 @@ func (v *Vault) run(g *localGroup) {
 			pause := min(syncInterval, v.cfg.Lifetime/10)
 			if err := v.sync(v.ctx, g); err == nil {
 				failures = 0
+				_ = g.ApplySecrets(v.ctx) // cairn config status shows a failure
 			} else {
 				failures++
 				pause = min(pause, backoff.After(failures))
@@ -40,9 +41,14 @@ func (v *Vault) run(g *localGroup) {
 	}
 }
 
-// SyncVault implements clusterpb.VaultPeerServer.
+// SyncVault implements clusterpb.VaultPeerServer. Unlike Sync, it also waits until the group's settings have the
+// present secrets.
 func (v *Vault) SyncVault(ctx context.Context, req *clusterpb.SyncVaultRequest) (*clusterpb.SyncVaultResponse, error) {
-	return &clusterpb.SyncVaultResponse{}, v.Sync(ctx, req.Group)
+	err := v.Sync(ctx, req.Group)
+	if g := v.groups[req.Group]; g != nil && err == nil {
+		err = g.ApplySecrets(ctx)
+	}
+	return &clusterpb.SyncVaultResponse{}, err
 }
 
 // Sync brings a group up to date now. It does nothing if the node has no such group, or is insecure.

@@ -45,6 +45,8 @@ type Group struct {
 	Storage func() (shard.Securable, error)
 	// Names returns the further names for the certificate. ok is false while the group's document is unknown.
 	Names func() (names []string, ok bool)
+	// ApplySecrets returns when the group's settings have the values that Vault.Secret returns.
+	ApplySecrets func(context.Context) error
 }
 
 // Config configures a Vault. All fields but Groups are required.
