@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/cairndb/cairn/internal/rig"
 )
@@ -89,6 +90,28 @@ func TestPromotionAfterCrashNeedsConsent(t *testing.T) {
 	c.Must(rig.Contains(c.Cairn("shard", "promote", "pg/0", "--accept-data-loss", "--wait"), "any later write"))
 	c.primary().exec("insert into t values ('3')")
 	c.primary().awaitValue("select string_agg(v, ',' order by v) from t", "1,2,3")
+}
+
+// Each attempt costs the foreign primary a process and some lines of its log, and may set off its intrusion detection.
+func TestRefusedLoginAtForeignPrimaryIsSpacedOut(t *testing.T) {
+	c, old := startForeignPrimary(t, 3, "")
+	c.create("--follow", old.IP+":6432")
+	c.AwaitOutput("shard show pg/0", "rejects the password of role cairn")
+	refusals := func() int { return strings.Count(old.Read("old/log"), "password authentication failed") }
+	before, start := refusals(), time.Now()
+	c.Await("30 further logins", func() error {
+		if n := refusals() - before; n < 30 {
+			return fmt.Errorf("got %d", n)
+		}
+		return nil
+	})
+	took := time.Since(start)
+	t.Logf("30 logins have taken %s", took)
+	if took < 6*time.Second {
+		t.Error("want at least 6s")
+	}
+	old.exec("create role cairn login superuser password $$" + password + "$$")
+	old.awaitValue("select count(*) from pg_replication_slots", "3")
 }
 
 func TestCopyOfForeignPrimaryIsReplaced(t *testing.T) {

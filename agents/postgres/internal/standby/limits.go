@@ -9,6 +9,8 @@ const (
 	maxRewinds = 2
 	// restartAfter is how long a standby may fail to stream without a known cause before it is restarted.
 	restartAfter = 15 * time.Second
+	// maxUpstreamPause limits how late a copy notices that a foreign primary admits it again, or has stopped.
+	maxUpstreamPause = 10 * time.Second
 	// maxSlotAdvance limits the bytes of WAL that a standby decodes for one slot in one upkeep. Decoding them takes
 	// much less than session.QueryTimeout.
 	maxSlotAdvance = 128 << 20

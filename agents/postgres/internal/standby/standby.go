@@ -57,6 +57,7 @@ func (s *task) run(ctx context.Context) error {
 		defer cancel()
 		watcher.Go(func() { s.watchUpstream(watch, s.copy.Mode.Upstream) })
 	}
+	refusedSince := time.Now()
 	for since, previous := time.Now(), rebuild.InProgress(""); ; {
 		err := s.step(ctx)
 		if tasks.IsRefusal(err) || ctx.Err() != nil {
@@ -71,7 +72,10 @@ func (s *task) run(ctx context.Context) error {
 		} else if time.Since(since) > local.StuckAfter {
 			s.local.Warnings().Setf(local.TopicProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
 		}
-		if err := tasks.Wait(ctx, interval); err != nil {
+		if !s.isRefusedByUpstream(err) {
+			refusedSince = time.Now()
+		}
+		if err := tasks.Wait(ctx, max(interval, upstreamPause(refusedSince))); err != nil {
 			return err
 		}
 	}

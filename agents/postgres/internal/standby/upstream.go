@@ -2,8 +2,13 @@ package standby
 
 import (
 	"context"
+	"errors"
+	"net"
+	"strings"
+	"time"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/durable"
+	"github.com/jackc/pgx/v5/pgconn"
+
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -45,8 +50,10 @@ func (s *task) watchUpstream(ctx context.Context, upstream string) {
 	defer s.local.Observe(func(o *local.Observation) { o.Upstream.Running, o.ShutDownAt = false, 0 })
 	var end shard.Position // of the WAL, when it was last read
 	var shutDownAt uint64
+	probingSince := time.Now() // since when the primary answers, although the copy does not stream
 	for tasks.Wait(ctx, tasks.Tick) == nil {
-		running := s.local.Observed().Streaming || s.local.Dialer().Answers(ctx, upstream)
+		streaming := s.local.Observed().Streaming
+		running := streaming || s.local.Dialer().Answers(ctx, upstream)
 		if running {
 			shutDownAt = 0 // if it has started again, an earlier shutdown record proves nothing
 		} else if at, ok := s.local.ObservePosition(ctx); ok && at != end {
@@ -56,8 +63,25 @@ func (s *task) watchUpstream(ctx context.Context, upstream string) {
 			}
 		}
 		s.local.Observe(func(o *local.Observation) { o.Upstream.Running, o.ShutDownAt = running, shutDownAt })
-		if running && s.local.State().Phase != durable.Whole {
-			_ = tasks.Wait(ctx, local.ProbeInterval) // a clone may take hours, and each probe is a login
+		if streaming || !running {
+			probingSince = time.Now()
 		}
+		_ = tasks.Wait(ctx, upstreamPause(probingSince)) // a clone may take hours, and each probe is a login
 	}
+}
+
+// upstreamPause returns the pause before the next request to a foreign primary that has been no use since a time. Each
+// login costs that server a process, and each refusal some lines of its log.
+func upstreamPause(since time.Time) time.Duration { return min(time.Since(since)/2, maxUpstreamPause) }
+
+// isRefusedByUpstream reports whether a step has failed because a foreign primary runs, but does not admit the copy.
+func (s *task) isRefusedByUpstream(err error) bool {
+	if err == nil || s.copy.Mode.Upstream == "" || !s.local.Observed().LacksLeader {
+		return false
+	}
+	_, isWork := errors.AsType[rebuild.InProgress](err)
+	_, isUnreachable := errors.AsType[*net.OpError](err)
+	answer, isAnswer := errors.AsType[*pgconn.PgError](err)
+	startsOrStops := isAnswer && strings.HasPrefix(answer.Code, "57")
+	return !isWork && !isUnreachable && !startsOrStops
 }
