@@ -7,6 +7,7 @@ import (
 	"os/exec"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 // Driver speaks to one server process of a database with a primary and replicas. OpenStorage turns it into a
@@ -127,6 +128,8 @@ type Observation struct {
 	Traffic *shard.Traffic
 	// Sending describes the replicas that receive all data from a primary. Set it if Options.Sender is set.
 	Sending Sending
+	// Fields are further numbers for /status and /metrics. The kit shows them only while the server answers.
+	Fields []health.Field
 }
 
 // Progress is how far some work is, in any unit. Total is 0 if it is unknown.

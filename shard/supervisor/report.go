@@ -122,10 +122,12 @@ func writeJSON(w http.ResponseWriter, code int, v any) {
 
 func (h reporter) collect(metrics chan<- prometheus.Metric) {
 	for _, r := range h.reports() {
-		gauge := func(name, help string, value float64, labels prometheus.Labels) {
+		add := func(kind prometheus.ValueType, name, help string, value float64, labels prometheus.Labels) {
 			labels["group"], labels["shard"] = h.group, fmt.Sprint(r.Shard)
-			metrics <- prometheus.MustNewConstMetric(prometheus.NewDesc(h.prefix+name, help, nil, labels),
-				prometheus.GaugeValue, value)
+			metrics <- prometheus.MustNewConstMetric(prometheus.NewDesc(h.prefix+name, help, nil, labels), kind, value)
+		}
+		gauge := func(name, help string, value float64, labels prometheus.Labels) {
+			add(prometheus.GaugeValue, name, help, value, labels)
 		}
 		states := map[string]float64{}
 		for _, s := range h.states {
@@ -140,7 +142,9 @@ func (h reporter) collect(metrics chan<- prometheus.Metric) {
 			float64(r.LagBytes), prometheus.Labels{})
 		gauge("warnings", "Number of warnings in /status.", float64(len(r.Warnings)), prometheus.Labels{})
 		for _, f := range r.Fields {
-			if f.Metric != "" {
+			if f.IsCounter {
+				add(prometheus.CounterValue, f.Metric, f.Help, f.Value, prometheus.Labels{})
+			} else if f.Metric != "" {
 				gauge(f.Metric, f.Help, f.Value, prometheus.Labels{})
 			}
 		}

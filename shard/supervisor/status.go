@@ -62,6 +62,9 @@ func (m *managedCopy) report() health.Report {
 		Warnings: m.conditions(v).Warnings(),
 		Fields:   []health.Field{health.PositionField(v.ledger.Reached.Offset)},
 	}
+	if v.running() && !m.isUnresponsive(v) {
+		r.Fields = append(r.Fields, v.seen.Fields...)
+	}
 	if v.role == following {
 		r.LagBytes = int64(v.leaderAt.Offset - min(v.leaderAt.Offset, v.ledger.Reached.Offset))
 	}

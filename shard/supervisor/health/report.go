@@ -42,8 +42,10 @@ type Field struct {
 	Key   string // in JSON, and in supervisor.Program.Columns
 	Value float64
 	Text  string // if set, JSON and tables show this text instead of Value
-	// Metric is the name of the gauge for Value, without the agent's prefix, and Help describes it. Both are optional.
+	// Metric is the name of the series for Value, without the agent's prefix, and Help describes it. Both are optional.
 	Metric, Help string
+	// IsCounter makes the metric a counter. Value then only grows, until the server restarts.
+	IsCounter bool
 }
 
 // PositionField returns the field "position", for a database that has no special term for the offset in its log.
