@@ -12,6 +12,9 @@ create() { micromamba create -q -y --override-channels -c conda-forge -p "$@"; }
 if ! /opt/valkey/bin/valkey-server --version 2>/dev/null | grep -q "v=$version "; then
 	create /opt/valkey "valkey-server=$version"
 fi
+# The tests also upgrade from the previous version, and try to follow Redis 8.
+[ -x /opt/valkey-previous/bin/valkey-server ] || create /opt/valkey-previous valkey-server=9.0.3
+[ -x /opt/redis-8/bin/redis-server ] || create /opt/redis-8 redis-server=8.8.0
 if ! compgen -G "$clients/python/conda-meta/redis-py-$redis_py-*" >/dev/null; then
 	create $clients/python python=3.12 "redis-py=$redis_py"
 fi

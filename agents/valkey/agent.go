@@ -8,7 +8,7 @@
 //   - The choice of the file that a server loads, and of the time from which its writes are durable (journal.go).
 //   - The module, which keeps clients out of a primary without a lease (module/cairn.c).
 //   - The remedy for a script that does not end (script.go), and the tests whether a server could lead (inspect.go).
-//   - The settings, users and certificates of the servers (settings.go).
+//   - The settings, users and certificates of the servers (settings.go), and their conflicts (conflicts.go).
 //   - Answers to the discovery commands of Sentinel, so that applications need no change (sentinel.go).
 //   - The disconnection of waiting workers before a switchover (drain.go).
 package valkey
@@ -82,6 +82,10 @@ func (a *Agent) newDriver(s supervisor.Server) (supervisor.Driver, error) {
 	d, err := newDriver(a.machine, s)
 	if err != nil {
 		return nil, err
+	}
+	if previous := a.driverOf(s.Shard); previous != nil {
+		d.attempts = previous.attempts
+		d.attempts.Update((*syncAttempts).onRestart)
 	}
 	a.drivers.Update(func(all *map[shard.ID]*driver) { (*all)[s.Shard] = d })
 	return d, nil

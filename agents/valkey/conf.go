@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"maps"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -26,6 +27,10 @@ const deniedCommands = "-replicaof -slaveof -failover -sync -psync -replconf -cl
 	"-config -debug -module -acl|setuser -acl|deluser -acl|load -acl|save -acl|list -acl|getuser " +
 	"-cairn.do -cairn.lead -cairn.history -cairn.sethistory"
 
+// coversConfigGet matches the rules that allow or deny CONFIG GET, except +@all and -@all. The module turns that
+// command into CAIRN.CONFIG, which hides the agents' password. So each of these rules must apply to CAIRN.CONFIG too.
+var coversConfigGet = regexp.MustCompile(`(?i)^[-+](config|config\|get|@admin|@slow|@dangerous)$`)
+
 // fixedParameters apply to every server. Operators cannot change them (see agentParameter).
 const fixedParameters = `# A server starts as a detached replica, which refuses clients.
 replicaof 127.0.0.1 0
@@ -45,12 +50,11 @@ protected-mode no
 unixsocketperm 600
 `
 
-// defaultParameters differ from the defaults of Valkey.
+// defaultParameters differ from the defaults of Valkey. So does the size of the backlog: see defaultBacklog.
 func defaultParameters() map[string]string {
 	return map[string]string{
-		"repl-diskless-sync-delay":    "0",    // each second of delay is a second without a second copy
-		"repl-backlog-size":           "64mb", // lets a replica restart under load without a full copy
-		"stop-writes-on-bgsave-error": "no",   // the agent warns instead; with yes, a replica would crash
+		"repl-diskless-sync-delay":    "0",  // each second of delay is a second without a second copy
+		"stop-writes-on-bgsave-error": "no", // the agent warns instead; with yes, a replica would crash
 	}
 }
 
@@ -63,6 +67,8 @@ type settings struct {
 
 	// normal is what a server reports when it runs with these settings, including all defaults.
 	normal readBack
+	// emptyBytes is the memory that such a server uses without data.
+	emptyBytes uint64
 }
 
 // readBack has the parameters that operators can set, and the users in settings.users, as a server spells them.
@@ -88,7 +94,12 @@ func merge(file map[string]string, filePassword string, doc Document) *settings 
 			rules = append(rules, "nopass")
 		}
 		rules = append(rules, passwordRules(u.Password, u.PreviousPassword)...)
-		rules = append(rules, strings.Fields(cmp.Or(u.Rules, "~* &* +@all"))...)
+		for rule := range strings.FieldsSeq(cmp.Or(u.Rules, "~* &* +@all")) {
+			rules = append(rules, rule)
+			if coversConfigGet.MatchString(rule) {
+				rules = append(rules, rule[:1]+"cairn.config")
+			}
+		}
 		s.users[name] = append(rules, strings.Fields(deniedCommands)...)
 	}
 	s.users[peerUser] = append(passwordRules(s.password), "on", "+info", "+cairn.history")

@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strconv"
 	"sync/atomic"
+	"time"
 
 	"github.com/gomodule/redigo/redis"
 	"golang.org/x/sync/semaphore"
@@ -49,8 +50,11 @@ type driver struct {
 	record   tasks.Guarded[record]
 	load     loadCounter
 	follower follower
+	refusals refusalWatch
+	attempts *tasks.Guarded[syncAttempts] // is passed on to the driver of the next server
 
 	needsRestart atomic.Bool
+	spelled      atomic.Pointer[spelledUsers]
 	guard        tasks.Guarded[writeGuard]
 	members      tasks.Guarded[[]shard.Member] // as of the latest Lead or Follow
 
@@ -90,6 +94,7 @@ func newDriver(m *machine, s supervisor.Server) (*driver, error) {
 	}
 	local := connectLocally(filepath.Join(s.Dir, socketFile), password)
 	d := &driver{machine: m, server: s, password: password, local: local, updating: semaphore.NewWeighted(1)}
+	d.attempts = new(tasks.Guarded[syncAttempts])
 	path = filepath.Join(s.DataDir, recordFile)
 	text, err := os.ReadFile(path)
 	if err == nil {
@@ -134,7 +139,8 @@ func (d *driver) Command(orderly bool) (*exec.Cmd, error) {
 
 // Observe implements supervisor.Driver.
 func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
-	i, err := d.local.info(ctx, "replication", "persistence", "memory", "stats", "commandstats", "keyspace")
+	i, err := d.local.info(ctx, "replication", "persistence", "memory", "stats", "commandstats", "keyspace",
+		"server", "clients", "errorstats")
 	if err != nil {
 		return supervisor.Observation{}, d.explainBusy(ctx, err)
 	}
@@ -159,14 +165,21 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		NeedsRestart: d.needsRestart.Load(),
 		Requests:     d.load.update(i),
 		Traffic:      i.traffic(),
+		Fields:       i.fields(),
 	}
 	o.Progress = i.progress()
 	o.Sending = i.sending(d.machine.settings.Load())
-	if len(o.Sending.Receivers) > 0 && d.machine.settings.Load().normal.parameters["repl-diskless-sync"] == "no" {
+	if obstacle := d.machine.settings.Load().obstacleToPacing(); len(o.Sending.Receivers) > 0 && obstacle != "" {
 		o.Conditions = o.Conditions.With("not-paced", shard.Notice,
-			"the server sends its data without regard to snapshot_rate, because repl-diskless-sync is no")
+			"the server sends its data without regard to snapshot_rate, because "+obstacle)
 	}
 	d.follower.observe(i, unplaced, &o)
+	d.attempts.Update(func(a *syncAttempts) {
+		a.observe(i)
+		o.Conditions = append(o.Conditions, a.conditions()...)
+	})
+	o.Conditions = append(o.Conditions,
+		d.refusals.observe(time.Now(), i, d.machine.settings.Load().normal.number("min-replicas-to-write"))...)
 	if err := d.trackJournal(ctx, i); err != nil {
 		o.Conditions = o.Conditions.With("journal", shard.Notice, err.Error())
 	}

@@ -57,6 +57,7 @@ func TestObserveTranslatesInfo(t *testing.T) {
 	}
 	got := s.observe()
 	got.Traffic = nil // other tests check the counters
+	got.Fields = nil
 	s.want(reflect.DeepEqual(got, want), "got %+v, want %+v", got, want)
 	s.set("rdb_last_bgsave_status:err")
 	s.want(s.observe().Fault == "" && len(s.observe().Conditions) == 1, "failed snapshot: got %+v", s.observe())

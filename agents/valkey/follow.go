@@ -35,6 +35,7 @@ type follower struct {
 	triedPassword string              // of the latest login at a leader
 
 	upstream       upstreamState
+	unreadable     error       // the result of checkFormat for the foreign primary
 	lockedOut      bool        // see replicateOnce
 	trustsUpstream atomic.Bool // the server has the CA of the foreign primary
 }
@@ -66,6 +67,7 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 	defer cancel()
 	f := &d.follower
 	f.upstream = noUpstream
+	f.unreadable = nil
 	address, err := addressOf(c.Leader, c.ID)
 	if err != nil {
 		return shard.Position{}, err
@@ -90,6 +92,10 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 	want.tls, err = f.expectsTLS(asking, d.machine.settings.Load().TLS)
 	if err != nil {
 		return shard.Position{}, fmt.Errorf("ask %s: %w", address, err)
+	}
+	if isPaused, err := d.pauseAfterFailures(ctx, want); isPaused {
+		position, _ := d.record.Load().History.positionOf(leader)
+		return position, err
 	}
 	if b, _ := d.record.Load().History.withID(leader["master_replid"]); b.Epoch != c.Epoch || f.source != want {
 		theirs, err := f.readHistory(asking, c, leader)
@@ -144,7 +150,7 @@ func (d *driver) followUpstream(ctx context.Context, c shard.Copy, at shard.Posi
 		return shard.Position{}, err
 	}
 	logins := func() ([]login, error) { return []login{l}, nil }
-	primary, err := d.connectTo(c.Mode.Upstream, logins).info(asking, "replication")
+	primary, err := d.connectTo(c.Mode.Upstream, logins).info(asking, "replication", "server")
 	_, unreachable := errors.AsType[*net.OpError](err)
 	switch {
 	case unreachable || errors.Is(err, context.DeadlineExceeded):
@@ -167,6 +173,11 @@ func (d *driver) followUpstream(ctx context.Context, c shard.Copy, at shard.Posi
 	want := source{address: c.Mode.Upstream, user: l.user, password: l.password, tls: l.tls != nil}
 	if want.tls && d.machine.certificate.Load() == nil {
 		return shard.Position{}, fmt.Errorf("upstream_ca_file: %w", errNoCertificate)
+	}
+	f.unreadable = checkFormat(primary, d.machine.settings.Load())
+	if isPaused, err := d.pauseAfterFailures(ctx, want); isPaused {
+		position, _ := d.record.Load().History.positionOf(primary)
+		return position, err
 	}
 	foreign := branch{ID: primary["master_replid"], Epoch: c.Epoch}
 	if err := d.replicateOnce(ctx, want, at, foreign); err != nil {
@@ -310,6 +321,14 @@ func (f *follower) observe(i info, unplaced bool, o *supervisor.Observation) {
 			Effect: shard.Unfit,
 		})
 	}
+	if f.unreadable != nil {
+		o.Conditions = append(o.Conditions, shard.Condition{
+			Kind:   "format",
+			Text:   f.unreadable.Error(),
+			Remedy: "drop the group, create it without --follow, and copy the keys with commands",
+			Effect: shard.Unfit,
+		})
+	}
 	o.Upstream.Running = f.upstream == upstreamRunning
 	o.Upstream.ShutDown = f.upstream == upstreamRetired
 }
@@ -353,5 +372,6 @@ func (f *follower) close() {
 		f.leader.close()
 	}
 	f.leader = nil
+	f.unreadable = nil
 	f.upstream = noUpstream
 }

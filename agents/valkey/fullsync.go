@@ -32,6 +32,19 @@ func (i info) sending(s *settings) supervisor.Sending {
 	return sending
 }
 
+// obstacleToPacing names the parameter that keeps the kit from finding the child, or returns "".
+func (s *settings) obstacleToPacing() string {
+	switch template, ok := s.normal.parameters["proc-title-template"]; {
+	case s.normal.parameters["repl-diskless-sync"] == "no":
+		return "repl-diskless-sync is no"
+	case s.normal.parameters["set-proc-title"] == "no":
+		return "set-proc-title is no"
+	case ok && !strings.Contains(template, "{title}"):
+		return "proc-title-template lacks {title}"
+	}
+	return ""
+}
+
 // hasInFullSync reports whether the replica at an address waits for the data of this primary, or receives it.
 func (i info) hasInFullSync(address string) bool {
 	return slices.ContainsFunc(i.replicas(), func(replica info) bool {

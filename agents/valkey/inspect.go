@@ -35,7 +35,7 @@ func (d *driver) Inspect(ctx context.Context) (shard.Conditions, error) {
 	if err != nil {
 		return nil, err
 	}
-	found := slices.Concat(names, compareUsers(users, want.normal.users, own.isPrimary()), d.checkLogin(ctx, own))
+	found := slices.Concat(names, compareUsers(users, d.usersOf(want), own.isPrimary()), d.checkLogin(ctx, own))
 	if leader := d.follower.leaderSeen.Load(); leader != nil && !own.isPrimary() {
 		found = slices.Concat(found, compareModules(own, leader), compareMemory(own, leader))
 	}
@@ -66,7 +66,8 @@ func (d *driver) checkLogin(ctx context.Context, own info) (found shard.Conditio
 	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
 	switch isFull := hasCode(err, "ERR max number of clients"); {
 	case isFull && own.isPrimary(): // its clients would fill a successor too
-		return found.With("login", shard.Notice, text)
+		const remedy = "raise maxclients, or close connections"
+		return shard.Conditions{{Kind: "login", Text: text, Remedy: remedy, Risk: true}}
 	case isFull:
 		return found.With("login", shard.Degraded, text)
 	case isUntrusted:
@@ -117,7 +118,8 @@ func compareUsers(got, want map[string]string, isPrimary bool) (found shard.Cond
 func compareModules(own, leader info) shard.Conditions {
 	var missing []string
 	for _, key := range slices.Sorted(maps.Keys(leader)) {
-		if name, isModule := strings.CutPrefix(key, modulePrefix); isModule && own[key] == "" {
+		// Every version has Lua, but only Valkey 9.1 and later list it as a module.
+		if name, isModule := strings.CutPrefix(key, modulePrefix); isModule && own[key] == "" && name != "lua" {
 			missing = append(missing, name)
 		}
 	}
@@ -136,8 +138,7 @@ func compareModules(own, leader info) shard.Conditions {
 // evict keys or refuse writes. That counts only if the present primary has more room.
 func compareMemory(own, leader info) shard.Conditions {
 	limit, leaderLimit := own.number("maxmemory"), leader.number("maxmemory")
-	used := own.number("used_memory") - min(own.number("used_memory"), own.number("mem_not_counted_for_evict"))
-	if limit == 0 || used <= limit || leaderLimit != 0 && leaderLimit <= limit {
+	if limit == 0 || own.countedMemory() <= limit || leaderLimit != 0 && leaderLimit <= limit {
 		return nil
 	}
 	const format = "as the primary, the server would evict keys or refuse writes: it uses %s, and maxmemory is %s"

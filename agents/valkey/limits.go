@@ -43,6 +43,29 @@ const (
 	// A fork gets 1/forkDivisor of the server's memory. It could copy every page, but few workloads change a quarter of
 	// them during one snapshot, and a higher share would refuse machines on which the server runs well.
 	forkDivisor = 4
+	// A full sync has failed if a transfer of minSnapshotBytes has ended without a link. An empty snapshot is larger,
+	// and the lines that precede one are smaller.
+	minSnapshotBytes = 100
+	// maxSyncFailures is the number of failed full syncs before each pause. A single one may be an accident, or an
+	// error of the measurement.
+	maxSyncFailures = 2
+)
+
+// Limits that concern the operator's settings.
+const (
+	// The default backlog has maxBacklogBytes, which lets a replica restart under load without a full copy. It takes at
+	// most 1/backlogDivisor of maxmemory. minBacklogBytes is Valkey's own minimum.
+	maxBacklogBytes = 64 << 20
+	minBacklogBytes = 16 << 10
+	backlogDivisor  = 16
+	// minClients leaves room for four replicas with their agents, for the local agent, and for some clients.
+	minClients = 32
+	// A write that was refused for lack of memory is reported for refusalMemory, so that the report does not flap, or
+	// until 1/roomDivisor of maxmemory is free.
+	refusalMemory = time.Minute
+	roomDivisor   = 10
+	// replicasReturnWithin is how long a primary may lack replicas unreported, as it does after each promotion.
+	replicasReturnWithin = 3 * time.Second
 )
 
 // Limits of the answers to Sentinel's commands.

@@ -85,10 +85,22 @@ func inspectMachine(ctx context.Context, cfg Config) (_ *machine, err error) {
 // resolve merges settings, and lets a trial server check them and spell them out.
 func (m *machine) resolve(ctx context.Context, file map[string]string, doc Document) (*settings, error) {
 	s := merge(file, m.filePassword, doc)
-	return s, m.withTrialServer(ctx, s, func(c *connection) (err error) {
-		s.normal, err = readSettings(ctx, c, s)
+	return s, m.withTrialServer(ctx, s, func(c *connection) error { return s.complete(ctx, c) })
+}
+
+// complete asks a trial server for the rest of s, and adds the defaults that depend on other parameters.
+func (s *settings) complete(ctx context.Context, trial *connection) (err error) {
+	s.normal, err = readSettings(ctx, trial, s)
+	if err != nil {
 		return err
-	})
+	}
+	if _, isSet := s.parameters[backlogSize]; !isSet {
+		s.parameters[backlogSize] = strconv.FormatUint(s.normal.defaultBacklog(), 10)
+		s.normal.parameters[backlogSize] = s.parameters[backlogSize]
+	}
+	memory, err := trial.info(ctx, "memory")
+	s.emptyBytes = memory.number("used_memory")
+	return err
 }
 
 // withTrialServer starts a server without data and without a port, and calls f with a connection to it. So the agent

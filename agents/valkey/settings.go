@@ -29,6 +29,9 @@ func (a *Agent) Reload(ctx context.Context, parameters map[string]string) error 
 	if err != nil {
 		return err
 	}
+	if err := errorOf(s.conflicts()); err != nil {
+		return err
+	}
 	m.cfg.Parameters = parameters
 	m.settings.Store(s)
 	return a.updateServers(ctx)
@@ -58,6 +61,8 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 			return errors.Join(shard.ErrBusy, err)
 		case err != nil:
 			return err
+		case len(s.conflicts()) > 0:
+			return errorOf(s.conflicts())
 		case s.password == "" && m.settings.Load().password != "" && len(a.Reports()) > 0:
 			return errNoPassword
 		}
@@ -142,15 +147,22 @@ func (a *Agent) Review(ctx context.Context, p shard.Proposal) (r shard.Review, _
 		}
 	}
 	err := m.withTrialServer(ctx, after, func(c *connection) error {
-		normal, err := readSettings(ctx, c, after)
-		if err != nil || !p.Exists {
+		changed := differences(before.parameters, after.parameters)
+		if err := after.complete(ctx, c); err != nil {
 			return err
 		}
+		for _, remark := range after.conflicts() {
+			problem(remark.Text, append([]string{"settings"}, remark.Path...)...)
+		}
+		if !p.Exists {
+			return nil
+		}
+		normal := after.normal
 		r.Uniform = append(r.Uniform, shard.Remark{
 			Path: []string{"settings", "parameters", "databases"},
 			Text: normal.parameters["databases"],
 		})
-		for _, name := range differences(before.parameters, after.parameters) {
+		for _, name := range changed {
 			if _, err := c.do(ctx, "CONFIG", "SET", name, normal.parameters[name]); isReply(err) {
 				path := []string{"settings", "parameters", name}
 				r.Costs = append(r.Costs, shard.Remark{Path: path, Text: "restart and switchover"})
@@ -215,7 +227,7 @@ func (d *driver) update(ctx context.Context) error {
 	}
 	needsRestart := false
 	var journalErr error
-	for _, name := range differences(got.parameters, want.normal.parameters) {
+	for _, name := range inSafeOrder(want.parametersToChange(got), got, want.normal) {
 		// A trial server has started with this value, so a refusal means that a running server cannot change it. Only
 		// appendonly is refused for reasons that pass, such as a failed fork.
 		_, err := d.local.do(ctx, "CONFIG", "SET", name, want.normal.parameters[name])
@@ -246,10 +258,43 @@ func (d *driver) updateUsers(ctx context.Context, got readBack, want *settings) 
 			return fmt.Errorf("user %s: %w", name, err)
 		}
 	}
+	users, err := readUsers(ctx, d.local)
+	if err != nil {
+		return err
+	}
+	d.spelled.Store(&spelledUsers{of: want, users: users})
 	if d.replicationUser == "" {
 		return nil
 	}
 	return d.admitReplicas(ctx, want)
+}
+
+// A trial server runs the program that is installed now. During an upgrade, the real server has another version, which
+// has other parameters, and spells the rules of users in another way. Neither is a reason to change or restart it.
+
+// parametersToChange returns the names of the parameters in which a server differs from s. It omits those that only one
+// of the two versions has, unless the operator has set them.
+func (s *settings) parametersToChange(got readBack) []string {
+	return slices.DeleteFunc(differences(got.parameters, s.normal.parameters), func(name string) bool {
+		_, isSet := s.parameters[name]
+		_, isInServer := got.parameters[name]
+		_, isInTrial := s.normal.parameters[name]
+		return !isSet && isInServer != isInTrial
+	})
+}
+
+// spelledUsers is readBack.users, as a server has reported it just after it was given some settings.
+type spelledUsers struct {
+	of    *settings
+	users map[string]string
+}
+
+// usersOf returns the readBack.users that the server must have with the settings s.
+func (d *driver) usersOf(s *settings) map[string]string {
+	if spelled := d.spelled.Load(); spelled != nil && spelled.of == s {
+		return spelled.users
+	}
+	return s.normal.users
 }
 
 // updateListener makes the server read its certificate again, and serve TLS or plain text. Open connections remain.
@@ -268,10 +313,10 @@ func (d *driver) verify(ctx context.Context, want *settings, found map[string]st
 	if err != nil {
 		return err
 	}
-	for _, name := range differences(got.parameters, want.normal.parameters) {
+	for _, name := range want.parametersToChange(got) {
 		found["parameters."+name] = got.parameters[name]
 	}
-	for _, name := range differences(got.users, want.normal.users) {
+	for _, name := range differences(got.users, d.usersOf(want)) {
 		found["users."+name] = "other rules or passwords"
 	}
 	ports, err := redis.StringMap(d.local.do(ctx, "CONFIG", "GET", "tls-port"))

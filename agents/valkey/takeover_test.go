@@ -14,6 +14,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gomodule/redigo/redis"
+
+	"github.com/cairndb/cairn/internal/rig"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
 	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
@@ -118,12 +123,96 @@ func TestForeignPrimaryThatRestartsEmptyWipesNothing(t *testing.T) {
 	}
 }
 
+// redis8 writes snapshots that Valkey cannot read. tools/install-valkey.sh installs it.
+const redis8 = "/opt/redis-8/bin/redis-server"
+
+// followRedis8 starts a group that follows Redis 8 with a stream, and returns a function that counts its forks.
+func followRedis8(t *testing.T, parameters map[string]string) (c *cluster, forks func() int) {
+	if !disk.Exists(redis8) {
+		t.Skip("SKIPPED: needs Redis 8: run tools/install-valkey.sh")
+	}
+	c = newCluster(t, 3)
+	old := c.machines[0]
+	old.background(redis8, "--bind", old.IP, "--port", "6000", "--dir", old.Dir, "--save", "",
+		"--protected-mode", "no", "--repl-diskless-sync-delay", "0")
+	var conn redis.Conn
+	c.Await("Redis", func() (err error) {
+		conn, err = c.dial(old.IP + ":6000")
+		return err
+	})
+	c.Cleanup(func() { _ = conn.Close() })
+	_, err := conn.Do("XADD", "stream", "*", "a", 1)
+	c.Must(err)
+	for _, m := range c.machines {
+		m.config["parameters"] = parameters
+	}
+	c.start()
+	c.create("--follow", old.IP+":6000")
+	return c, func() (n int) {
+		text, err := redis.String(conn.Do("INFO", "stats"))
+		c.Must(err)
+		_, rest, _ := strings.Cut(text, "total_forks:")
+		_, err = fmt.Sscan(rest, &n)
+		c.Must(err)
+		return n
+	}
+}
+
+// awaitWarning waits until the agent of each machine has a warning with a text.
+func (c *cluster) awaitWarning(text string) {
+	c.Helper()
+	for _, m := range c.machines {
+		c.Await("a warning on "+m.Name, func() error { return rig.Contains(fmt.Sprint(m.report(0).Warnings), text) })
+	}
+}
+
+//test:ci
+func TestPrimaryWithUnreadableFormatIsNotForked(t *testing.T) {
+	c, forks := followRedis8(t, nil /* parameters */)
+	defer func() {
+		if n := forks(); n > 0 {
+			t.Errorf("Redis has forked %d times, want 0", n)
+		}
+	}()
+	c.awaitWarning("cannot read the snapshots of Redis 8")
+	c.Await("the status", func() error {
+		out, _ := c.Try("status")
+		return rig.Contains(out, "cannot read the snapshots of Redis 8")
+	})
+}
+
+// The agent cannot foresee this failure, because the operator has asked Valkey to try the format.
+func TestFailedFullSyncsAreSpacedOut(t *testing.T) {
+	c, forks := followRedis8(t, map[string]string{"rdb-version-check": "relaxed"})
+	start := time.Now()
+	defer func() {
+		n := forks()
+		t.Logf("Redis has forked %d times in %.0f s", n, time.Since(start).Seconds())
+		if n > 3*4*3 { // three replicas, and three rounds of up to four attempts
+			t.Error("want at most 36 forks")
+		}
+	}()
+	c.awaitWarning("the next attempt starts after 20s")
+
+	// Without the stream, Valkey can read the snapshot.
+	old := c.machines[0]
+	c.Must(exec.Command(filepath.Join(binDir, "valkey-cli"), "-h", old.IP, "-p", "6000", "flushall").Run())
+	for _, m := range c.machines {
+		c.Await("the copy on "+m.Name, func() error { return rig.Contains(m.report(0).State, health.StateStandby) })
+	}
+}
+
 // startByHand starts one of Valkey's programs, which Cairn does not manage.
 func (m *machine) startByHand(program, settings string) *process.Process {
-	c := m.cluster
 	m.Write(program+".conf", fmt.Sprintf("dir %s\nprotected-mode no\n%s\n", m.Dir, settings))
-	launcher := process.Launcher{LogFile: m.Path(program + ".log")}
-	p, err := launcher.Start(c.Context(), exec.Command(filepath.Join(binDir, program), m.Path(program+".conf")))
+	return m.background(filepath.Join(binDir, program), m.Path(program+".conf"))
+}
+
+// background runs a program until the test ends.
+func (m *machine) background(program string, args ...string) *process.Process {
+	c := m.cluster
+	launcher := process.Launcher{LogFile: m.Path(filepath.Base(program) + ".log")}
+	p, err := launcher.Start(c.Context(), exec.Command(program, args...))
 	c.Must(err)
 	c.Cleanup(func() { _ = p.Stop(context.Background(), 0 /* limit */) })
 	return p

@@ -35,6 +35,7 @@ after its next switchover, which you can start with "cairn shard transfer".`,
 			return a.Reload(ctx, cfg.Parameters)
 		},
 		Reloads:  "parameters",
+		Columns:  []string{"position", "version"},
 		Commands: []*cobra.Command{newCLI(), newInstallModule()},
 	})
 }
@@ -47,7 +48,7 @@ func newCLI() *cobra.Command {
 FILE is /etc/cairn/valkey.yaml by default, and valkey-cli gets all other
 arguments, and also --help if it follows --.
 
-Use it for the commands that applications are denied, such as CONFIG GET. A
+Use it for the commands that applications are denied, such as ACL LIST. A
 setting that you change here lasts until the next rollout or restart.`,
 		Example: `  cairn-valkey cli
   cairn-valkey cli config get maxmemory

@@ -161,6 +161,40 @@ tests:
           - {labels: '{job="cairn-bad", alertname="CairnRequestsFailing"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnWatchesBehind"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnWatchesRetrying"}', value: 1}
+  # A full cache, and a server without a limit, do not run out of memory.
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_valkey_memory_used_bytes{job="valkey-cache"}', values: 99x20}
+      - {series: 'cairn_valkey_memory_max_bytes{job="valkey-cache"}', values: 100x20}
+      - {series: 'cairn_valkey_eviction_enabled{job="valkey-cache"}', values: 1x20}
+      - {series: 'cairn_valkey_evicted_keys_total{job="valkey-cache"}', values: 0+60x20}
+      - {series: 'cairn_valkey_memory_used_bytes{job="valkey-ok"}', values: 99x20}
+      - {series: 'cairn_valkey_memory_max_bytes{job="valkey-ok"}', values: 0x20}
+      - {series: 'cairn_valkey_eviction_enabled{job="valkey-ok"}', values: 0x20}
+      - {series: 'cairn_valkey_evicted_keys_total{job="valkey-ok"}', values: 7x20}
+      - {series: 'cairn_valkey_out_of_memory_errors_total{job="valkey-ok"}', values: 7x20}
+      - {series: 'cairn_valkey_clients{job="valkey-ok"}', values: 70x20}
+      - {series: 'cairn_valkey_clients_max{job="valkey-ok"}', values: 100x20}
+      - {series: 'cairn_valkey_clients_rejected_total{job="valkey-ok"}', values: 7x20}
+      - {series: 'cairn_valkey_clients_evicted_total{job="valkey-ok"}', values: 7x20}
+      - {series: 'cairn_valkey_memory_used_bytes{job="valkey-bad"}', values: 95x20}
+      - {series: 'cairn_valkey_memory_max_bytes{job="valkey-bad"}', values: 100x20}
+      - {series: 'cairn_valkey_eviction_enabled{job="valkey-bad"}', values: 0x20}
+      - {series: 'cairn_valkey_out_of_memory_errors_total{job="valkey-bad"}', values: 0+1x20}
+      - {series: 'cairn_valkey_clients{job="valkey-bad"}', values: 90x20}
+      - {series: 'cairn_valkey_clients_max{job="valkey-bad"}', values: 100x20}
+      - {series: 'cairn_valkey_clients_rejected_total{job="valkey-bad"}', values: 0+1x20}
+      - {series: 'cairn_valkey_clients_evicted_total{job="valkey-bad"}', values: 0+1x20}
+    promql_expr_test:
+      - expr: count by (job, alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{job="valkey-cache", alertname="CairnValkeyEvicting"}', value: 1}
+          - {labels: '{job="valkey-bad", alertname="CairnValkeyMemoryLow"}', value: 1}
+          - {labels: '{job="valkey-bad", alertname="CairnValkeyOutOfMemory"}', value: 1}
+          - {labels: '{job="valkey-bad", alertname="CairnValkeyClientsNearLimit"}', value: 1}
+          - {labels: '{job="valkey-bad", alertname="CairnValkeyClientsRejected"}', value: 1}
+          - {labels: '{job="valkey-bad", alertname="CairnValkeyClientsEvicted"}', value: 1}
   # A rolling restart of five nodes costs n1 the support of each peer once. A peer that keeps restarting is a problem.
   - interval: 1m
     input_series:

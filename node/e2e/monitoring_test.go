@@ -134,6 +134,9 @@ func TestMonitoring(t *testing.T) {
 
 	queries := dashboardQueries(t)
 	for _, r := range alertRules(t) {
+		if strings.HasPrefix(r.Alert, "CairnValkey") { // TestDashboardAndAlerts in agents/valkey makes them fire
+			continue
+		}
 		queries = append(queries,
 			regexp.MustCompile(`\b(up|[a-z]+_[a-z0-9_]+)\b(\{.*?})?`).FindAllString(r.Expr, -1)...)
 	}

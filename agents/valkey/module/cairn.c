@@ -3,8 +3,8 @@
  *
  *	loadmodule cairn-valkey.so LEASE_FILE SLOT
  *
- * The module rewrites no command, because that could cut a script or a transaction in half. Instead it changes the
- * state of the whole server, and only between two commands of clients:
+ * The module fences no command by rewriting it, because that could cut a script or a transaction in half. Instead
+ * it changes the state of the whole server, and only between two commands of clients:
  *
  *	serve   The lease holds. The filter reads it before each command.
  *	hold    The lease is late. All clients are paused, and continue if it returns.
@@ -43,6 +43,7 @@ typedef void (*Listener)(Context *, Event, uint64_t, void *);
 enum { OK = 0, FAILED = 1 };
 enum { API_VERSION = 1 };
 enum { FLAG_SCRIPT = 1 << 0, FLAG_PRIMARY = 1 << 2, FLAG_LOADING = 1 << 13, FLAG_LINK_DOWN = 1 << 14 };
+enum { REPLY_ARRAY = 3 };
 enum { FILTER_NOT_OWN_COMMANDS = 1 << 0 };
 enum { EVENT_ROLE_CHANGED = 0, NOW_PRIMARY = 0 };
 enum { EVENT_LOOP = 15, BEFORE_SLEEP = 0 };
@@ -71,6 +72,14 @@ enum { EVENT_LOOP = 15, BEFORE_SLEEP = 0 };
 	X(int, ReplyWithCString, (Context *, const char *)) \
 	X(int, ReplyWithLongLong, (Context *, long long)) \
 	X(int, ReplyWithError, (Context *, const char *)) \
+	X(int, ReplyWithMap, (Context *, long)) \
+	X(int, CommandFilterArgsCount, (Command *)) \
+	X(int, CommandFilterArgReplace, (Command *, int, String *)) \
+	X(String *, CreateString, (Context *, const char *, size_t)) \
+	X(int, CallReplyType, (Reply *)) \
+	X(size_t, CallReplyLength, (Reply *)) \
+	X(Reply *, CallReplyArrayElement, (Reply *, size_t)) \
+	X(const char *, CallReplyStringPtr, (Reply *, size_t *)) \
 	X(int, WrongArity, (Context *)) \
 	X(void, Log, (Context *, const char *, const char *, ...))
 
@@ -417,6 +426,58 @@ static int kill_command(Context *ctx, String **argv, int argc)
 	return forward(ctx, Call(ctx, is_script ? "SCRIPT" : "FUNCTION", "Ec", "KILL"));
 }
 
+/*
+ * redirect_config_get turns CONFIG GET into CAIRN.CONFIG GET. Monitoring tools and frameworks need that command, but
+ * primaryauth would let them log in as a replica, and no ACL rule can hide one parameter. The server checks the user's
+ * rules after the filters. Those rules always deny CONFIG, so a command that this filter misses is refused.
+ */
+static void redirect_config_get(Command *command)
+{
+	static const char name[] = "cairn.config";
+
+	if (CommandFilterArgsCount(command) > 2 && is_named(command, "config") &&
+	    strcasecmp(StringPtrLen(CommandFilterArgGet(command, 1), NULL), "get") == 0)
+		CommandFilterArgReplace(command, 0, CreateString(NULL, name, strlen(name)));
+}
+
+/* is_password reports whether a parameter has a password. The server repeats a name as the client has spelled it. */
+static bool is_password(Reply *parameter)
+{
+	static const char *const prefixes[] = {"primaryauth", "masterauth"};
+	size_t length;
+	const char *name = CallReplyStringPtr(parameter, &length);
+
+	for (size_t i = 0; i < sizeof prefixes / sizeof *prefixes; i++)
+		if (length >= strlen(prefixes[i]) && strncasecmp(name, prefixes[i], strlen(prefixes[i])) == 0)
+			return true;
+	return false;
+}
+
+/* CAIRN.CONFIG GET PATTERN... answers like CONFIG GET, but with empty passwords. */
+static int config_command(Context *ctx, String **argv, int argc)
+{
+	if (argc < 3)
+		return WrongArity(ctx);
+	Reply *pairs = Call(ctx, "CONFIG", "Ecv", "GET", argv + 2, (size_t) argc - 2);
+	if (pairs == NULL || CallReplyType(pairs) != REPLY_ARRAY) {
+		run(pairs);
+		return ReplyWithError(ctx, "ERR the server has refused CONFIG GET");
+	}
+	size_t count = CallReplyLength(pairs) / 2;
+	ReplyWithMap(ctx, (long) count);
+	for (size_t i = 0; i < count; i++) {
+		Reply *name = CallReplyArrayElement(pairs, 2 * i);
+
+		ReplyWithCallReply(ctx, name);
+		if (is_password(name))
+			ReplyWithCString(ctx, "");
+		else
+			ReplyWithCallReply(ctx, CallReplyArrayElement(pairs, 2 * i + 1));
+	}
+	FreeCallReply(pairs);
+	return OK;
+}
+
 int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 {
 	int (*resolve)(const char *, void *) = *(void **) ctx; /* the first field of the context */
@@ -445,6 +506,8 @@ int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 	    CreateCommand(ctx, "cairn.history", history_command, flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.turns", turns_command, busy_flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.kill", kill_command, busy_flags, 0, 0, 0) != OK ||
+	    CreateCommand(ctx, "cairn.config", config_command, flags, 0, 0, 0) != OK ||
+	    RegisterCommandFilter(ctx, redirect_config_get, FILTER_NOT_OWN_COMMANDS) == NULL ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_ROLE_CHANGED, 1}, on_role_change) != OK ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_LOOP, 1}, on_event_loop) != OK ||
 	    RegisterCommandFilter(ctx, filter, FILTER_NOT_OWN_COMMANDS) == NULL)

@@ -309,6 +309,50 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has received damaged data from another node, and has discarded it."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/damaged-data.md#data-is-damaged-between-nodes
+  # These need a job that scrapes the agents.
+  - name: cairn-valkey
+    rules:
+      - alert: CairnValkeyMemoryLow
+        expr: |
+          cairn_valkey_memory_used_bytes / (cairn_valkey_memory_max_bytes > 0) > 0.9
+            and cairn_valkey_eviction_enabled == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.group }}/{{ $labels.shard }} on {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its maxmemory, and will refuse writes."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/valkey.md#valkey-runs-out-of-memory
+      - alert: CairnValkeyOutOfMemory
+        expr: increase(cairn_valkey_out_of_memory_errors_total[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.group }}/{{ $labels.shard }} on {{ $labels.instance }} refuses writes, because it has reached its maxmemory."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/valkey.md#valkey-runs-out-of-memory
+      - alert: CairnValkeyEvicting
+        expr: rate(cairn_valkey_evicted_keys_total[5m]) > 0
+        for: 5m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.group }}/{{ $labels.shard }} on {{ $labels.instance }} evicts {{ $value | humanize }} keys per second."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/valkey.md#valkey-evicts-keys
+      - alert: CairnValkeyClientsNearLimit
+        expr: cairn_valkey_clients / cairn_valkey_clients_max > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.group }}/{{ $labels.shard }} on {{ $labels.instance }} has {{ $value | humanizePercentage }} of its maxclients."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/valkey.md#valkey-refuses-or-closes-connections
+      - alert: CairnValkeyClientsRejected
+        expr: increase(cairn_valkey_clients_rejected_total[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.group }}/{{ $labels.shard }} on {{ $labels.instance }} refuses connections, because it has reached its maxclients."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/valkey.md#valkey-refuses-or-closes-connections
+      - alert: CairnValkeyClientsEvicted
+        expr: increase(cairn_valkey_clients_evicted_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.group }}/{{ $labels.shard }} on {{ $labels.instance }} closes connections whose buffers are too large."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/valkey.md#valkey-refuses-or-closes-connections
   - name: cairn-clients
     rules:
       - alert: CairnRequestsFailing
