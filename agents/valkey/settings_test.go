@@ -195,7 +195,6 @@ func isReply(err error) bool {
 	return ok
 }
 
-//test:ci
 func TestChangedPasswordLogsInAtOnce(t *testing.T) {
 	c := newCluster(t, 3)
 	c.Secure = true

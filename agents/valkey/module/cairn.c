@@ -79,7 +79,6 @@ enum { EVENT_LOOP = 15, BEFORE_SLEEP = 0 };
 	X(int, CallReplyType, (Reply *)) \
 	X(size_t, CallReplyLength, (Reply *)) \
 	X(Reply *, CallReplyArrayElement, (Reply *, size_t)) \
-	X(const char *, CallReplyStringPtr, (Reply *, size_t *)) \
 	X(int, WrongArity, (Context *)) \
 	X(void, Log, (Context *, const char *, const char *, ...))
 
