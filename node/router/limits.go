@@ -24,6 +24,10 @@ const (
 	// isolatedTimeout applies instead if most of the range's voters do not respond to this node. It is not zero,
 	// because a process that resumes after a pause has not heard from any peer yet.
 	isolatedTimeout = 500 * time.Millisecond
+	// laggingReadTimeout is how long a read waits for a follower to catch up, before it goes to the leader. Under a
+	// flood of writes, the slowest follower falls ever further behind. The time exceeds a round trip between
+	// continents, and leaves most of etcdctl's 5 s.
+	laggingReadTimeout = time.Second
 	// refusalDelay delays the rejection of a request for lack of a leader. etcd's client retries a request 100 times,
 	// with a pause of 25 ms after every second node. With this delay, the client survives an outage of the whole
 	// cluster of about RequestTimeout.

@@ -307,7 +307,17 @@ func (r *Router) ReadTxn(ctx context.Context, ks base.KeyspaceID, req *pb.TxnReq
 func (r *Router) read(ctx context.Context, ks base.KeyspaceID, key []byte, req, out proto.Message) error {
 	ctx, span := tracing.Start(ctx, "router.read")
 	defer span.End(nil)
-	return r.withRetries(ctx, ks, key, func(to target) error { return r.readAt(ctx, r.preferLocal(to), req, out) })
+	var ahead base.NodeID // the leader with which the local replica has failed to catch up
+	return r.withRetries(ctx, ks, key, func(to target) error {
+		if to.node != ahead {
+			to = r.preferLocal(to)
+		}
+		err := r.readAt(ctx, to, req, out)
+		if behind, ok := errors.AsType[*base.NotLeader](err); ok && to.node == r.cfg.Node {
+			ahead = behind.HintNode
+		}
+		return err
+	})
 }
 
 // readAt reads at one node.
@@ -358,9 +368,13 @@ func (r *Router) readCaughtUp(
 	if account != nil {
 		account.Rewind(usedBefore) // the lease may have ended after the read
 	}
-	if err := r.store.AwaitRead(ctx, id); err != nil {
+	limit, leader := laggingReadTimeout, r.localReplica(id).Leader
+	if leader == 0 || leader == r.cfg.Node { // no other node is known to be ahead
+		limit, leader = base.RequestTimeout, 0
+	}
+	if err := r.store.AwaitReadWithin(ctx, id, limit); err != nil {
 		if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
-			return &base.NotLeader{Range: id}
+			return &base.NotLeader{Range: id, HintNode: leader}
 		}
 		return err
 	}

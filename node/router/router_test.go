@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -183,4 +185,18 @@ func TestStoppedRouterRefuses(t *testing.T) {
 	if !errors.Is(err, base.ErrStopped) {
 		t.Errorf("Write() after Stop = %v, want %v", err, base.ErrStopped)
 	}
+}
+
+func TestReadOnLaggingFollowerGoesToLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, leader := newReplicated(t)
+		follower := c.Nodes[leader.ID%3+1]
+		c.Lag(follower.ID)
+		put(t, c, leader, sharded, "a", "new")
+		ctx, cancel := context.WithTimeout(c.Context(), 3*time.Second)
+		defer cancel()
+		if got, err := follower.Get(ctx, sharded, "a"); err != nil || got != "new" {
+			t.Errorf("got %q and %v, want the new value", got, err)
+		}
+	})
 }

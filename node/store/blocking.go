@@ -54,6 +54,11 @@ func (s *Store) Wait(ctx context.Context, start func(deadline base.Instant, done
 // AwaitRead returns when the local replica is up to date for a linearizable read that starts now.
 // A follower with a stalled disk applies nothing, so on such a follower AwaitRead returns a *base.NotLeader at once.
 func (s *Store) AwaitRead(ctx context.Context, id base.RangeID) error {
+	return s.AwaitReadWithin(ctx, id, base.RequestTimeout)
+}
+
+// AwaitReadWithin is like AwaitRead, but fails with context.DeadlineExceeded after limit.
+func (s *Store) AwaitReadWithin(ctx context.Context, id base.RangeID, limit time.Duration) error {
 	if s.DiskStalled() {
 		if st, ok := s.State(id); ok && st.Role != raftgroup.Leader {
 			return &base.NotLeader{Range: id, HintNode: st.LeaderNode, HintReplica: st.Leader}
@@ -61,7 +66,9 @@ func (s *Store) AwaitRead(ctx context.Context, id base.RangeID) error {
 	}
 	_, span := tracing.Start(ctx, "store.read_index")
 	span.SetRange(id)
-	_, err := s.Wait(ctx, func(deadline base.Instant, done Done) { s.ReadIndex(id, deadline, done) })
+	_, err := s.Wait(ctx, func(deadline base.Instant, done Done) {
+		s.ReadIndex(id, min(deadline, s.Now().Add(limit)), done)
+	})
 	span.End(err)
 	return err
 }

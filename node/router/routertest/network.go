@@ -56,6 +56,7 @@ type network struct {
 	requests      map[kvpb.RequestKind]int
 	calls         map[string]int
 	disconnected  map[base.NodeID]bool
+	lagging       base.NodeID // receives no messages of Raft; 0: none
 	nodes         map[base.NodeID]*Node
 	streams       map[*stream]struct{}
 	pendingBreaks []func() // break the streams and calls that have lost a message
@@ -145,6 +146,12 @@ type link struct {
 
 // Send implements transport.Transport.
 func (l *link) Send(to base.NodeID, class transport.Class, frame []byte) error {
+	l.network.mu.Lock()
+	isLost := to == l.network.lagging && class == transport.Raft
+	l.network.mu.Unlock()
+	if isLost {
+		return nil
+	}
 	err := l.Node.Send(to, class, frame)
 	select {
 	case l.network.wake <- struct{}{}:
@@ -352,4 +359,11 @@ func (c *Cluster) Calls(method string) int {
 	c.network.mu.Lock()
 	defer c.network.mu.Unlock()
 	return c.network.calls[method]
+}
+
+// Lag drops the messages of Raft to a node, so that its replicas fall behind. Everything else still reaches the node.
+func (c *Cluster) Lag(node base.NodeID) {
+	c.network.mu.Lock()
+	defer c.network.mu.Unlock()
+	c.network.lagging = node
 }
