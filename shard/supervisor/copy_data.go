@@ -153,6 +153,9 @@ func (m *managedCopy) drop(ctx context.Context) error {
 	if _, err := m.data.Discard(datadir.RedundantAt(v.ledger.Epoch)); err != nil {
 		return err
 	}
+	if err := m.removeStaged(); err != nil {
+		return err
+	}
 	if err := m.forget(ledger{}); err != nil {
 		return err
 	}
@@ -173,7 +176,7 @@ func (m *managedCopy) setAside(ctx context.Context, reason string) error {
 	if _, err := m.data.SetAside(m.data.KeptSuffix(), reason); err != nil {
 		return err
 	}
-	return m.forget(ledger{Epoch: v.ledger.Epoch, Led: v.ledger.Led, Paused: v.ledger.Paused})
+	return m.forget(v.ledger.withoutData())
 }
 
 // setRecordsAside is Server.SetAside.

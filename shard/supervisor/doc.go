@@ -43,7 +43,8 @@
 //
 // Main adds the commands that run and control the agent, the switch of the Unix user, health checks and metrics.
 // [WithConfig] and [WithClient] help to add commands of your own. To take settings from Cairn's rollouts, embed the
-// storage in a type that implements shard.Configurable.
+// storage in a type that implements shard.Configurable. To restore backups, add the method Replace of shard.Replacer,
+// which builds the new data in [Storage.StagingDir]. The storage sets the former data aside, and switches.
 //
 // # Fencing
 //

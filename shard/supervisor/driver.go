@@ -199,4 +199,6 @@ type Options struct {
 	Connection func(shard.Copy) string
 	// Sender is optional. With it, the kit paces the child that a primary forks to send all its data.
 	Sender *Sender
+	// Repository is shard.Archive.Repository, for an agent that adds the methods of shard.Archiver. It may be empty.
+	Repository string
 }

@@ -49,6 +49,12 @@ type ledger struct {
 	Ahead bool `json:"ahead,omitempty"`
 
 	SetAside string `json:"set_aside,omitempty"` // see shard.Divergence.SetAside
+
+	// Lineage is the ID of the shard.Lineage to which the copy has switched. It lasts until Drop.
+	Lineage uint64 `json:"lineage,omitempty"`
+	// Switching is the ID of the next lineage, from when the former data has been set aside until the switch is
+	// complete. Any data in the directory then belongs to that lineage.
+	Switching uint64 `json:"switching,omitempty"`
 }
 
 var errLost = errors.New("the copy was lost, and has not caught up with a leader yet")
@@ -76,8 +82,30 @@ func (l *ledger) follow(c shard.Copy, volatile bool) {
 
 func (l *ledger) create() {
 	if !l.Exists {
-		*l = ledger{Epoch: l.Epoch, Led: l.Led, Paused: l.Paused, Exists: true, Orderly: true, New: true}
+		*l = l.withoutData()
+		l.Exists = true
+		l.Orderly = true
+		l.New = true
 	}
+}
+
+// withoutData returns what remains of the ledger when the data is set aside.
+func (l *ledger) withoutData() ledger {
+	return ledger{Epoch: l.Epoch, Led: l.Led, Paused: l.Paused, Lineage: l.Lineage}
+}
+
+// beginSwitch records that the data of the former lineage has been set aside.
+func (l *ledger) beginSwitch(e shard.Epoch, lineage uint64) {
+	l.accept(e)
+	l.Switching = lineage
+}
+
+// endSwitch records that the copy has the new lineage. Without data, Follow creates the copy like a new one.
+func (l *ledger) endSwitch(hasData bool) {
+	l.Lineage = l.Switching
+	l.Switching = 0
+	l.Exists = hasData
+	l.Orderly = hasData
 }
 
 // findOtherData records that the data directory was swapped or rolled back, so that the ledger says nothing about it.

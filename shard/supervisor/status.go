@@ -45,6 +45,9 @@ func (m *managedCopy) status() shard.Status {
 	if v.assignment.Mode.Upstream != "" && (v.seenAt.IsZero() || !v.running()) { // it has not been asked yet
 		st.Upstream.Running = true
 	}
+	if m.opts.Repository != "" {
+		st.Archive = &shard.Archive{Repository: m.opts.Repository}
+	}
 	if v.leads() {
 		st.Connection = m.opts.Connection(v.assignment)
 	}
