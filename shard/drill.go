@@ -42,6 +42,11 @@ const (
 	DrillCancel
 )
 
+// NoLog is the Target of a storage whose backups are snapshots without an archived log. The last backup then precedes
+// the rows, so Cairn does not look for them. Instead, DrillRestore must load that backup, and must set Failure unless
+// the result has all that the storage recorded when it took the backup.
+const NoLog = "no log"
+
 // DrillCall asks the local copy for one step.
 type DrillCall struct {
 	ID     uint64 // identifies the drill; it is random
@@ -64,7 +69,7 @@ type DrillAnswer struct {
 
 	Done     bool   // the work has ended; unless Refusal or Failure is set, Backup and Rows are
 	Activity string // what unfinished work is doing, such as "replaying WAL"
-	Backup   string // the name of the restored backup
+	Backup   string // names the restored backup for operators
 	Failure  string // why the backup or the archive could not be restored
 	// Unverified says why the restored data could not be checked for damage. The drill then neither passes nor fails.
 	Unverified string

@@ -189,9 +189,11 @@ func (d *drillCommand) report(results []*metapb.DrillResult) error {
 			Seconds:     took.Seconds(),
 		}
 		figures := []string{"-", "-", "-"}
+		if r.Rows > 0 || took > 0 { // the restore of a snapshot looks for no rows
+			figures[0] = took.Round(10 * time.Millisecond).String()
+		}
 		if r.Rows > 0 {
-			rounded := took.Round(10 * time.Millisecond)
-			figures = []string{rounded.String(), fmt.Sprint(r.Rows), fmt.Sprint(r.MissingRows)}
+			figures[1], figures[2] = fmt.Sprint(r.Rows), fmt.Sprint(r.MissingRows)
 		}
 		views = append(views, v)
 		outcomes = append(outcomes, r.Outcome)

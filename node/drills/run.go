@@ -287,7 +287,12 @@ func (r *run) restore(ctx context.Context, part *metapb.DrillResult) {
 		drill.Conclude(part, drill.Failed, "%s cannot restore the shard: %s", node, answer.Failure)
 	default:
 		part.DurationMicros = r.cfg.Now().Sub(started).Microseconds()
-		r.ledger.Judge(part, answer.Rows, fmt.Sprintf("restored backup %s and the archive on %s", answer.Backup, node))
+		if r.target == shard.NoLog {
+			drill.Conclude(part, drill.Passed, "restored backup %s on %s", answer.Backup, node)
+		} else {
+			done := fmt.Sprintf("restored backup %s and the archive on %s", answer.Backup, node)
+			r.ledger.Judge(part, answer.Rows, done)
+		}
 		if part.Outcome == drill.Passed && answer.Unverified != "" {
 			drill.Conclude(part, drill.Unverified, "%s, but the data was not verified: %s",
 				part.Detail, answer.Unverified)
