@@ -11,6 +11,7 @@
 //   - The settings, users and certificates of the servers (settings.go), and their conflicts (conflicts.go).
 //   - Answers to the discovery commands of Sentinel, so that applications need no change (sentinel.go).
 //   - The disconnection of waiting workers before a switchover (drain.go).
+//   - Backups with rclone, their restore, and the drill (backup.go).
 package valkey
 
 import (
@@ -30,6 +31,7 @@ import (
 // Agent runs the Valkey servers of one node. Pass it to supervisor.Main. It is safe for concurrent use.
 type Agent struct {
 	*supervisor.Storage
+	*backups
 	throttle process.Throttle
 	machine  *machine
 	sentinel *sentinel
@@ -58,10 +60,12 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 		Programs:     func() []string { return []string{m.cfg.program("valkey-server")} },
 		Connection:   a.connection,
 		Sender:       &supervisor.Sender{Throttle: &a.throttle, Title: senderTitle},
+		Repository:   cfg.Backup.Place(),
 	}, log)
 	if err != nil {
 		return nil, errors.Join(err, listener.Close())
 	}
+	a.backups = newBackups(m, a.Storage, a.driverOf)
 	a.sentinel = startSentinel(listener, m, a.Routes)
 	return a, nil
 }
@@ -75,6 +79,9 @@ func Check(ctx context.Context, cfg Config) error {
 // Close stops the servers, each of which first saves its data. Call it after the hand-over of the primaries.
 func (a *Agent) Close(ctx context.Context) error {
 	a.sentinel.close()
+	stopping, cancel := context.WithTimeout(ctx, updateTimeout)
+	defer cancel()
+	_ = a.stopJobs(stopping, func(jobKey) bool { return true }) // the next agent deletes their files
 	return a.Storage.Close(ctx)
 }
 

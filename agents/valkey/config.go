@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/cairndb/cairn/agents/valkey/internal/repository"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -38,6 +39,10 @@ type Config struct {
 	UpstreamPasswordFile string `yaml:"upstream_password_file"`
 	UpstreamCAFile       string `yaml:"upstream_ca_file"`
 
+	// Backup is the repository that the group owns. RestoreFrom is that of another group, which the agent only reads.
+	Backup      *repository.Config `yaml:"backup"`
+	RestoreFrom *repository.Config `yaml:"restore_from"`
+
 	// Parameters has settings of valkey.conf, by name. Those of the group's document take precedence.
 	Parameters map[string]string `yaml:"parameters"`
 }
@@ -58,7 +63,7 @@ func (c *Config) EnsureDefaults() {
 
 // Validate implements supervisor.Configuration.
 func (c *Config) Validate() error {
-	errs := []error{c.Config.Validate()}
+	errs := []error{c.Config.Validate(), c.validateRepositories()}
 	if _, _, err := supervisor.Address(c.Sentinel, 0); err != nil && c.Listen != "" {
 		errs = append(errs, fmt.Errorf("sentinel: %q is not HOST:PORT", c.Sentinel))
 	}

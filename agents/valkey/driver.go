@@ -74,6 +74,9 @@ type record struct {
 	FromJournal bool `json:"from_journal,omitempty"`
 	// SetAsideAt is the position of the latest snapshot that was set aside.
 	SetAsideAt *shard.Position `json:"set_aside_at,omitempty"`
+	// Continues names the newest backup of a repository that a restore has taken over. While no other backup follows
+	// that one, this copy may write to the repository, although it still belongs to another group.
+	Continues string `json:"continues,omitempty"`
 }
 
 // announcement is what a leader stores in its module, for the agents of its followers.

@@ -68,6 +68,24 @@ const (
 	replicasReturnWithin = 3 * time.Second
 )
 
+// Limits of backups, restores and drills.
+const (
+	// maxSaveAttempts limits how often the server may refuse BGSAVE. It also refuses if it has just started another
+	// child, which rarely happens twice in a row.
+	maxSaveAttempts = 5
+	// restorePatience is how long a step of a restore continues if Cairn does not ask for it. It outlasts the election
+	// of another node that drives the restore. drillPatience is the same for a drill, as shard.DrillRestore demands.
+	restorePatience = 10 * time.Minute
+	drillPatience   = time.Minute
+	// A backup may need 1/memoryToleranceDivisor more than maxmemory. A cache that evicts is always at that limit, and
+	// exceeds it between two evictions.
+	memoryToleranceDivisor = 10
+	// drillSample is the number of members by which a drill recognizes the set of an earlier drill.
+	drillSample = 100
+	// probeRepositoryTimeout limits a check of cairn setup or cairn join, for which an operator waits.
+	probeRepositoryTimeout = time.Minute
+)
+
 // Limits of the answers to Sentinel's commands.
 const (
 	defaultSentinelPort = 26379

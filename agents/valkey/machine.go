@@ -108,6 +108,18 @@ func (s *settings) complete(ctx context.Context, trial *connection) (err error) 
 func (m *machine) withTrialServer(ctx context.Context, s *settings, f func(*connection) error) error {
 	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
 	defer cancel()
+	return m.runTrial(ctx, s, trial{failure: "refuses the settings"}, f)
+}
+
+// trial describes a server that has no port, and runs only for a test.
+type trial struct {
+	failure    string        // what it means if the server exits
+	directives []directive   // override all others
+	onStart    func(pid int) // may be nil
+}
+
+// runTrial starts a trial server, waits until that has loaded its data, and calls f with a connection to it.
+func (m *machine) runTrial(ctx context.Context, s *settings, t trial, f func(*connection) error) error {
 	dir, err := datadir.MakeScratch(m.cfg.Directory, "") // the path of a socket must be short
 	if err != nil {
 		return err
@@ -115,6 +127,7 @@ func (m *machine) withTrialServer(ctx context.Context, s *settings, f func(*conn
 	defer datadir.RemoveScratch(dir)
 	password, file, socket := rand.Text(), filepath.Join(dir, configFile), filepath.Join(dir, socketFile)
 	directives := append(m.modules(), directive{"dir", dir}, directive{"port", "0"}, directive{"unixsocket", socket})
+	directives = append(directives, t.directives...)
 	if err := os.WriteFile(file, []byte(s.render(password, directives)), 0o600); err != nil {
 		return err
 	}
@@ -124,12 +137,15 @@ func (m *machine) withTrialServer(ctx context.Context, s *settings, f func(*conn
 		return err
 	}
 	defer func() { _ = server.Stop(ctx, 0 /* limit */) }()
+	if t.onStart != nil {
+		t.onStart(server.PID())
+	}
 	c := connectLocally(socket, password)
 	defer c.close()
 	var about info
 	err = tasks.Poll(ctx, func() (bool, error) {
 		if !server.Running() {
-			return false, fmt.Errorf("valkey-server refuses the settings: %s", explainRefusal(launcher.LogFile))
+			return false, fmt.Errorf("valkey-server %s: %s", t.failure, explainRefusal(launcher.LogFile))
 		}
 		about, err = c.info(ctx, "server", "persistence")
 		return err == nil && about["loading"] == "0", nil

@@ -23,7 +23,10 @@ var versionBanner = regexp.MustCompile(`^Valkey server v=((\d+)\S*)`)
 
 // CheckMachine answers the requests of cairn setup (see supervisor.Program). Without bin_dir, it chooses the
 // valkey-server in PATH, or else the one that its advice installs.
-func CheckMachine(ctx context.Context, cfg Config, _ profile.CheckRequest) (r profile.CheckReport) {
+func CheckMachine(ctx context.Context, cfg Config, req profile.CheckRequest) (r profile.CheckReport) {
+	if cfg.source() != nil && (req.Step == profile.StepRepository || req.Step == profile.StepJoined) {
+		return checkRepository(ctx, cfg, req)
+	}
 	candidates := []string{cmp.Or(cfg.BinDir, condaBinDir)}
 	if program, err := exec.LookPath("valkey-server"); err == nil && cfg.BinDir == "" {
 		candidates = []string{filepath.Dir(program), condaBinDir}
@@ -33,7 +36,10 @@ func CheckMachine(ctx context.Context, cfg Config, _ profile.CheckRequest) (r pr
 		banner, err := cfg.RunAsUser(ctx, nil /* env */, filepath.Join(dir, "valkey-server"), "--version")
 		err = cmp.Or(err, checkBanner(banner))
 		if err == nil {
-			return profile.CheckReport{Keys: map[string]string{"bin_dir": dir}}
+			cfg.BinDir = dir
+			r.Keys = map[string]string{"bin_dir": dir}
+			r.Refuse("backup", checkBackupTools(cfg))
+			return r
 		}
 		first = cmp.Or(first, err)
 	}

@@ -26,6 +26,7 @@ func Profile() profile.Profile {
 		HTTPPort: 8009,
 		Ports:    map[string]int{"sentinel": defaultSentinelPort},
 		TLS:      true,
+		Backups:  true,
 
 		Declaration:   declaration,
 		Creates:       profile.CreatesUser,
@@ -37,7 +38,7 @@ func Profile() profile.Profile {
 			`{{else}}rediss-sentinel://{{.Login}}@` + sentinelAddresses + `#valkey{{end}}`,
 		Client: `valkey-cli --cacert '{{.RootsFile}}' --no-auth-warning -u rediss://{{.Login}}@{{.Leader}}`,
 		Advice: "A client of Sentinel asks " + sentinelAddresses + " for the name valkey.\n" +
-			"Cairn takes no backups of Valkey. Next, set maxmemory in the declaration.",
+			"Next, set maxmemory in the declaration, and test a switchover and a restore: cairn drill",
 
 		Pod: profile.Pod{
 			// kubectl port-forward connects to localhost. A snapshot may need a second copy of each page, and the

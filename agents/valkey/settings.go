@@ -113,7 +113,7 @@ func (a *Agent) SetCredentials(ctx context.Context, c shard.Credentials) error {
 	if newRoots || newKey || m.certificate.Load() == nil {
 		err = errors.Join(err, m.loadCertificate())
 	}
-	return errors.Join(err, a.updateServers(ctx))
+	return errors.Join(err, m.cfg.storeSecrets(c.Secrets), a.updateServers(ctx))
 }
 
 // Review implements shard.Declarer.

@@ -69,9 +69,9 @@ scripts:
 overrides:
   deb:
     depends: [passwd]
-    suggests: [postgresql, valkey-server (>= 9), etcd-server]
+    suggests: [postgresql, valkey-server (>= 9), rclone, etcd-server]
   rpm:
-    suggests: [postgresql-server, valkey >= 9, etcd]
+    suggests: [postgresql-server, valkey >= 9, rclone, etcd]
 
 deb:
   compression: zstd:3

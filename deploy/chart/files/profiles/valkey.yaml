@@ -10,6 +10,7 @@ terms:
     leader: primary
     follower: replica
 tls: true
+backups: true
 declaration: |
     settings:
       tls: "on"
@@ -30,7 +31,7 @@ connection: '{{if .Primary}}rediss://{{.Login}}@{{.Primary}}{{else}}rediss-senti
 client: valkey-cli --cacert '{{.RootsFile}}' --no-auth-warning -u rediss://{{.Login}}@{{.Leader}}
 advice: |-
     A client of Sentinel asks {{join "," .Addresses.sentinel}} for the name valkey.
-    Cairn takes no backups of Valkey. Next, set maxmemory in the declaration.
+    Next, set maxmemory in the declaration, and test a switchover and a restore: cairn drill
 pod:
     file: 'parameters: {bind: "* -::*", maxmemory: "{{div .Memory 2}}"}'
     variables:
