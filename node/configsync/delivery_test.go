@@ -482,6 +482,11 @@ func TestChangedSecretReachesReceiversWithoutRollout(t *testing.T) {
 		if s := n.Report().Documents[0]; !strings.Contains(s.Pending, "not in force") || n.secondDB.calls > 0 {
 			t.Errorf("got %v after %d calls, want the refusal, and no further call", s, n.secondDB.calls)
 		}
+		time.Sleep(secretsRetry)
+		synctest.Wait()
+		if n.secondDB.calls == 0 {
+			t.Error("the refused secret was not tried again")
+		}
 		apply("third", "<nil>")
 		n.want(`{"key":"third"}`, `{"key":"third"}`)
 	})

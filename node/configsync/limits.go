@@ -10,6 +10,9 @@ const (
 	// inspectInterval is the interval at which settings are read back outside a rollout. A setting that was changed by
 	// hand can stay unnoticed for this long.
 	inspectInterval = 10 * time.Second // varies in [2 * time.Second, 10 * time.Second]
+	// secretsRetry is the pause before a secret that a receiver has refused is tried again. The cause may have been a
+	// full disk, but each attempt may start a trial server.
+	secretsRetry = time.Minute
 	// configureTimeout limits a call of Configure, which may reload a server.
 	configureTimeout = 30 * time.Second
 	// inspectTimeout is the timeout of each Verify call, and of each health check of a rollout.

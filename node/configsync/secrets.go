@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -20,6 +21,7 @@ import (
 type secretsState struct {
 	values rollout.Secrets
 	err    error // nil if all receivers have accepted the values
+	at     time.Time
 }
 
 var errSecretsPending = errors.New("another version of the settings is being applied")
@@ -63,25 +65,28 @@ func (d *Delivery) applySecrets(t *metapb.DocumentTarget) {
 	if !isDue || v.Number != t.Version {
 		return
 	}
+	last := d.secretsStateOf(t.Name)
+	wasRefused := last.err != nil && !errors.Is(last.err, shard.ErrBusy) && slices.Equal(values, last.values)
 	err := d.configure(t.Name, v, false /* trial */)
 	switch {
 	case err == nil:
 		d.recordEvent("applied the changed secrets of %s v%d", t.Name, v.Number)
-	case !errors.Is(err, shard.ErrBusy):
+	case !errors.Is(err, shard.ErrBusy) && !wasRefused:
 		d.recordEvent("refused the changed secrets of %s v%d: %s", t.Name, v.Number, clip(err.Error()))
 	}
 	if err != nil {
 		err = fmt.Errorf("a changed secret is not in force: %w", err)
 	}
-	d.withLock(func() { v.secrets = secretsState{values, err} })
+	d.withLock(func() { v.secrets = secretsState{values: values, err: err, at: time.Now()} })
 }
 
 // dueSecrets returns the present secrets of a document, and reports whether its receivers must be given them. Values
-// that were refused are not tried again. If a secret cannot be read, the receivers keep what they have.
+// that were refused are tried again after secretsRetry. If a secret cannot be read, the receivers keep what they have.
 func (d *Delivery) dueSecrets(document string) (values rollout.Secrets, isDue bool) {
 	values, ok := d.readSecrets(document, d.current(document))
 	last := d.secretsStateOf(document)
-	return values, ok && (!slices.Equal(values, last.values) || errors.Is(last.err, shard.ErrBusy))
+	mayRetry := errors.Is(last.err, shard.ErrBusy) || last.err != nil && time.Since(last.at) >= secretsRetry
+	return values, ok && (!slices.Equal(values, last.values) || mayRetry)
 }
 
 // readSecrets returns the secrets that a version has for all its receivers. ok is false if one cannot be read.
