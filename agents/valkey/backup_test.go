@@ -36,6 +36,7 @@ func (c *cluster) addRepository() {
 	if _, err := exec.LookPath("rclone"); err != nil {
 		c.Fatal("rclone is not installed: apt install rclone")
 	}
+	c.Must(os.Mkdir(c.repository(), 0o755))
 	for _, m := range c.machines {
 		m.config["backup"] = map[string]any{"url": c.repository()}
 	}
@@ -139,7 +140,7 @@ func TestBackupIsDrilledAndRestored(t *testing.T) {
 	c.MayLoseAll()
 	c.do("FLUSHALL")
 	c.backUp("valkey/0")
-	c.wantFailure("is empty, unlike "+good.Name, "shard", "restore", "valkey/0", "--latest", "--wait")
+	c.wantFailure("fewer keys than "+good.Name, "shard", "restore", "valkey/0", "--latest", "--wait")
 	c.wantFailure("use --to-time or --latest", "shard", "restore", "valkey/0", "--to-lsn", "0/1")
 	c.do("SET", "after", "the mistake") // the laws of the rig look for this key in the data that is set aside
 	t.Log(c.Cairn("shard", "restore", "valkey/0", "--to-time", good.Finished, "--dry-run"))
@@ -252,6 +253,8 @@ func TestEachShardKeepsItsBackupsThroughFailover(t *testing.T) {
 
 	// The repository's volume disappears.
 	c.Must(os.Rename(c.repository(), c.repository()+".unmounted"))
+	c.wantFailure("mount its volume", "shard", "backup", "create", "valkey/0", "--wait")
+	c.Must(os.Mkdir(c.repository(), 0o755))
 	c.wantFailure("has lost all its backups", "shard", "backup", "create", "valkey/0", "--wait")
 	c.Await("the problem", func() error {
 		out, err := c.Try("status")

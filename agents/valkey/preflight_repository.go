@@ -36,7 +36,7 @@ func checkRepository(ctx context.Context, cfg Config, req profile.CheckRequest) 
 		secrets, err = awaitSecrets(ctx, cfg)
 	}
 	if err == nil {
-		r.HasBackups, err = probeRepository(ctx, cfg, secrets)
+		r.HasBackups, err = probeRepository(ctx, cfg, req.Step, secrets)
 	}
 	r.Refuse("repository", err)
 	return r
@@ -62,12 +62,19 @@ func awaitSecrets(ctx context.Context, cfg Config) (secrets map[string]string, e
 
 // probeRepository tests the repository as the user of the servers, and reports whether it has backups. If it has, and
 // secrets has a passphrase, that must decrypt them.
-func probeRepository(ctx context.Context, cfg Config, secrets map[string]string) (hasBackups bool, _ error) {
+func probeRepository(
+	ctx context.Context, cfg Config, step profile.Step, secrets map[string]string,
+) (hasBackups bool, _ error) {
 	all := map[string]string{profile.SecretPassphrase: "none"}
 	maps.Copy(all, secrets)
 	r, err := cfg.source().Open(ctx, cfg.repositoryName(0), all, cfg.RunAsUser)
 	if err != nil {
 		return false, err
+	}
+	if step == profile.StepJoined { // the first machine has created the directory, and this one must share it
+		if err := r.CheckExists(ctx); err != nil {
+			return false, err
+		}
 	}
 	if cfg.Backup != nil {
 		if err := r.CheckWrite(ctx); err != nil {

@@ -148,8 +148,9 @@ func (s *restoreStep) check(ctx context.Context) (p shard.Progress, _ error) {
 		return p, fmt.Errorf("%s belongs to another group: if that will never run again, add "+
 			"--option take-over-repository=true, and otherwise name the repository in the section restore_from", r)
 	}
-	if larger := catalog.BeforeCollapse(backup); larger != nil && backup.Keys == 0 && options.target.Name == "" {
-		return p, fmt.Errorf("backup %s is empty, unlike %s: choose one with --option backup=NAME", backup.Name, larger)
+	if larger := catalog.BeforeCollapse(backup); larger != nil && options.target == (repository.Target{}) {
+		return p, fmt.Errorf("backup %s has far fewer keys than %s: choose one by passing its end to --to-time",
+			backup, larger)
 	} else if larger != nil {
 		p.Notes = append(p.Notes, fmt.Sprintf("Backup %s has far more keys.", larger))
 	}

@@ -131,13 +131,17 @@ func (c Catalog) BeforeCollapse(b Backup) *Backup {
 }
 
 // expired returns the files that are older than the last keep intact backups, with the manifests first. It spares each
-// backup before a collapse, so that the backups of an emptied database never displace all others.
+// backup before a collapse, so that the backups of an emptied database never displace all others. It also spares a
+// backup whose manifest cannot be read, because that may be such a backup, and the error may pass.
 func (c Catalog) expired(keep int) (names []string) {
 	intact := slices.DeleteFunc(slices.Clone(c.Backups), func(b Backup) bool { return b.Damage != "" })
 	if len(intact) < keep {
 		return nil
 	}
 	spared := map[string]bool{}
+	for _, b := range c.Backups {
+		spared[b.Name] = b.SHA256 == ""
+	}
 	for b := c.BeforeCollapse(intact[len(intact)-1]); b != nil; b = c.BeforeCollapse(*b) {
 		spared[b.Name] = true
 	}

@@ -57,6 +57,17 @@ func TestRetention(t *testing.T) {
 	}
 }
 
+func TestBackupWhoseManifestCannotBeReadDoesNotExpire(t *testing.T) {
+	c := catalogOf(1000, 0, 0)
+	var manifests strings.Builder
+	for _, b := range c.Backups[1:] {
+		_ = json.NewEncoder(&manifests).Encode(b.Manifest)
+	}
+	if got := newCatalog(c.files, manifests.String()).expired(2); len(got) > 0 {
+		t.Errorf("got the expired files %v, want none", got)
+	}
+}
+
 func TestRetentionKeepsEnoughIntactBackupsAndOneWithKeys(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		keys := rapid.SliceOf(rapid.SampledFrom([]int64{lost, 0, 1, 50, 60, 5000})).Draw(t, "keys")

@@ -98,6 +98,7 @@ func optionsOf(place *profile.Repository, password string, secrets map[string]st
 	u := place.URL()
 	o := map[string]string{
 		"CONFIG":                                os.DevNull,
+		"INPLACE":                               "true", // otherwise a killed rclone leaves a file with a random name
 		"TIMEOUT":                               idleTimeout,
 		"CONFIG_REPOSITORY_TYPE":                "crypt",
 		"CONFIG_REPOSITORY_REMOTE":              u.Path,

@@ -44,6 +44,11 @@ func must(t *testing.T, err error) {
 //test:ci
 func TestRepositoryInDirectory(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "with space:and,colon")
+	r, err := (&repository.Config{URL: dir}).Open(t.Context(), "valkey-0", secrets, tool.Run)
+	must(t, err)
+	if _, err := r.List(t.Context()); !strings.Contains(fmt.Sprint(err), "mount its volume") {
+		t.Fatalf("got the error %v for a directory that does not exist, want one that asks for the volume", err)
+	}
 	testRepository(t, dir, dir)
 }
 

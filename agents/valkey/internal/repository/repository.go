@@ -44,6 +44,19 @@ type Repository struct {
 // String returns the place of the backups, without secrets.
 func (r *Repository) String() string { return r.name + " in " + r.url }
 
+// CheckExists returns an error if the repository is a directory that does not exist, which usually means that its
+// volume is not mounted. Only CheckWrite creates that directory.
+func (r *Repository) CheckExists(ctx context.Context) error {
+	if r.directory == "" {
+		return nil
+	}
+	_, err := r.rclone(ctx, "lsf", "repository:")
+	if isNoDirectory(err) {
+		return fmt.Errorf("%s does not exist on this machine: mount its volume, or create it", r.directory)
+	}
+	return err
+}
+
 // HasBackups reports whether the repository has a manifest. It does not need the right passphrase.
 func (r *Repository) HasBackups(ctx context.Context) (bool, error) {
 	files, err := r.listFiles(ctx)
@@ -120,7 +133,7 @@ func (r *Repository) Fetch(ctx context.Context, b Backup, path string) error {
 	return errors.Join(os.Chmod(path, 0o600), syncFile(path), r.verify(ctx, path, b.Manifest))
 }
 
-// CheckWrite creates and deletes a file.
+// CheckWrite creates and deletes a file. It creates the directories that are missing.
 func (r *Repository) CheckWrite(ctx context.Context) error {
 	name := "cairn-probe-" + rand.Text()
 	if _, err := r.rclone(ctx, "touch", r.path(name)); err != nil {
@@ -131,10 +144,15 @@ func (r *Repository) CheckWrite(ctx context.Context) error {
 
 func (r *Repository) listFiles(ctx context.Context) ([]file, error) {
 	listing, err := r.rclone(ctx, "lsf", "--files-only", "--format=ps", r.path(""))
-	if exit, ok := errors.AsType[*exec.ExitError](err); ok && exit.ExitCode() == exitNoDirectory {
-		return nil, nil
+	if isNoDirectory(err) {
+		return nil, r.CheckExists(ctx)
 	}
 	return parseListing(listing), err
+}
+
+func isNoDirectory(err error) bool {
+	exit, ok := errors.AsType[*exec.ExitError](err)
+	return ok && exit.ExitCode() == exitNoDirectory
 }
 
 // readEach returns those manifests that can be read.
