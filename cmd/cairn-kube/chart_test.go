@@ -13,6 +13,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 	apps "k8s.io/api/apps/v1"
+	rbac "k8s.io/api/rbac/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 
 	"github.com/cairndb/cairn/agents/postgres"
@@ -139,6 +140,30 @@ func TestChartAgreesWithProfiles(t *testing.T) {
 	}
 	if len(seen) != 3 {
 		t.Errorf("the golden files have the databases %v, want none, PostgreSQL and Valkey", seen)
+	}
+}
+
+func TestSidecarMayCreateExactlyTheObjectsThatItKeeps(t *testing.T) {
+	databases := map[string]string{"default": "postgres", "full": "postgres", "valkey": "valkey", "plain": ""}
+	for name, db := range databases {
+		var allowed, kept []string
+		for _, rule := range goldenObjects[rbac.Role](t, name, "Role")[0].Rules {
+			for _, object := range rule.ResourceNames {
+				if slices.Contains(rule.Verbs, "create") {
+					allowed = append(allowed, rule.Resources[0]+"/"+object)
+				}
+			}
+		}
+		r := newRepair(&release{name: "shop", db: shippedDatabases()[db]})
+		r.clients = goldenValues(t, name).Clients
+		for _, object := range r.objects() {
+			kept = append(kept, strings.ToLower(object.kind)+"s/"+object.name)
+		}
+		slices.Sort(allowed)
+		slices.Sort(kept)
+		if !slices.Equal(allowed, kept) {
+			t.Errorf("%s: got the permission to create %v, want %v", name, allowed, kept)
+		}
 	}
 }
 

@@ -27,7 +27,7 @@ type tasks struct {
 
 type failure struct {
 	since time.Time // the end of the first step in a row that has failed
-	cause string    // the error of the last one, on one line
+	cause string    // the error of the last one
 	next  string    // what the operator should do
 }
 
@@ -64,7 +64,7 @@ func (t *tasks) record(task string, err error) (isNew bool) {
 		delete(t.failures, task)
 		return false
 	}
-	f := failure{since: time.Now(), cause: strings.ReplaceAll(err.Error(), "\n", "; "), next: t.logCommand}
+	f := failure{since: time.Now(), cause: err.Error(), next: t.logCommand}
 	if apierrors.IsNotFound(err) || apierrors.IsForbidden(err) {
 		f.next = "repeat the Helm command, which restores the chart's objects and permissions"
 	}
@@ -82,7 +82,8 @@ func (t *tasks) warnings() (all []warnfile.Warning) {
 	defer t.mu.Unlock()
 	for _, task := range slices.Sorted(maps.Keys(t.failures)) {
 		if f := t.failures[task]; time.Since(f.since) >= warnAfter {
-			cause := fmt.Sprintf("its sidecar cannot %s: %.*s", task, maxCauseLength, f.cause)
+			oneLine := strings.ReplaceAll(f.cause, "\n", "; ")
+			cause := fmt.Sprintf("its sidecar cannot %s: %.*s", task, maxCauseLength, oneLine)
 			all = append(all, warnfile.Warning{Cause: cause, Next: f.next})
 		}
 	}

@@ -51,7 +51,9 @@ node:
   settings: {}
   # Adds to the resources of the node's container. A node that reaches a limit for the CPU misses its heartbeats.
   resources: {}
+  # More variables and mounts for that container, such as a network file system for snapshots.
   extraEnv: []
+  extraVolumeMounts: []
 
 # The container sidecar, the init container and the Jobs.
 sidecar:

@@ -17,6 +17,7 @@ node:
   settings: {log-format: json, quota-backend-bytes: 8000000000}
   resources: {limits: {memory: 1Gi}}
   extraEnv: [{name: OTEL_SERVICE_NAME, value: shop}]
+  extraVolumeMounts: [{name: shared, mountPath: /shared}]
 storage: {class: fast, data: 100Gi, wal: 10Gi}
 backup: {url: "s3://bucket/shop?region=eu-west-1", ca: "a certificate\n"}
 restore: {url: "s3://bucket/shop?region=eu-west-1", time: "2026-03-01T14:05:00Z", takeOver: true}
@@ -56,7 +57,7 @@ affinity:
       - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {tier: batch}}}
 topologySpreadConstraints: [{topologyKey: rack, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}]
 extraContainers: [{name: exporter, image: exporter}]
-extraVolumes: [{name: dictionaries, configMap: {name: dictionaries}}]
+extraVolumes: [{name: dictionaries, configMap: {name: dictionaries}}, {name: shared, nfs: {server: nas, path: /}}]
 podSecurityContext: {fsGroup: 1000650000, runAsGroup: null}
 containerSecurityContext: {readOnlyRootFilesystem: false}
 serviceAccount: {annotations: {role: backups}}

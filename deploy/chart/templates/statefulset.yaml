@@ -146,6 +146,9 @@ spec:
             {{- if $db }}
             - {name: data, mountPath: /var/lib/cairn-data, readOnly: true}
             {{- end }}
+            {{- range .Values.node.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
         {{- if $db }}
         {{- $server := .Values.database }}
         # An administrator of the database may be able to run any program in this container. It must therefore see
