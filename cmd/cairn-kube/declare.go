@@ -160,5 +160,6 @@ func (w *wanted) gates() *metapb.RolloutPolicy {
 	return &metapb.RolloutPolicy{
 		BakeMillis:     uint64(w.Bake.Milliseconds()),
 		DeadlineMillis: uint64(w.Deadline.Milliseconds()),
+		IgnoreWindow:   w.IgnoreWindow,
 	}
 }

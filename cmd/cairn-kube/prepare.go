@@ -81,6 +81,9 @@ func (p *preparation) recordRefusal(ctx context.Context, reason error) error {
 	if err != nil {
 		return err
 	}
+	if err := p.restorePods(ctx, s.Replicas); ignoreNotFound(err) != nil {
+		return err
+	}
 	s.Refused = decide.Outcome{About: p.Job, Phase: decide.Failed, Reason: reason.Error()}
 	return p.writeState(ctx, s)
 }

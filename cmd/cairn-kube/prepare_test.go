@@ -10,6 +10,7 @@ import (
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/client-go/dynamic"
 
 	"github.com/cairndb/cairn/shard/profile"
@@ -67,6 +68,36 @@ func (o oneObject) Get(
 	}
 	object := &unstructured.Unstructured{}
 	return object, object.UnmarshalJSON([]byte(o.json))
+}
+
+// patchedObject also records the patches that it gets.
+type patchedObject struct {
+	oneObject
+	patches *[]string
+}
+
+func (o patchedObject) Patch(
+	_ context.Context, _ string, _ types.PatchType, patch []byte, _ meta.PatchOptions, _ ...string,
+) (*unstructured.Unstructured, error) {
+	*o.patches = append(*o.patches, string(patch))
+	return nil, nil
+}
+
+func TestRefusalRestoresOnlyPodsThatWereRemoved(t *testing.T) {
+	for _, c := range []struct {
+		generation, replicas int
+		want                 bool
+	}{{5, 1, true}, {5, 3, false}, {1, 1, false}} {
+		const format = `{"kind": "StatefulSet", "metadata": {"generation": %d}, "spec": {"replicas": %d}}`
+		set := oneObject{json: fmt.Sprintf(format, c.generation, c.replicas)}
+		var patches []string
+		p := &preparation{release: &release{name: "shop"}}
+		p.statefulSets.ResourceInterface = patchedObject{set, &patches}
+		must(t, p.restorePods(t.Context(), 3))
+		if got := strings.Contains(fmt.Sprint(patches), `"replicas":3`); got != c.want {
+			t.Errorf("%+v: got the patches %v", c, patches)
+		}
+	}
 }
 
 func TestCloneIsRecognizedAfterLossOfState(t *testing.T) {

@@ -75,8 +75,9 @@ type values struct {
 
 	Clients []client `yaml:"clients"`
 
-	Bake     time.Duration `yaml:"bake"`
-	Deadline time.Duration `yaml:"deadline"`
+	Bake         time.Duration `yaml:"bake"`
+	Deadline     time.Duration `yaml:"deadline"`
+	IgnoreWindow bool          `yaml:"ignoreWindow"`
 }
 
 // release gives access to the objects of one Helm release. It is safe for concurrent use.

@@ -87,3 +87,13 @@ func (p *preparation) scale(ctx context.Context) error {
 	}
 	return p.statefulSets.patch(ctx, p.name, fields{"spec": fields{"replicas": p.Replicas}})
 }
+
+// restorePods brings back the pods that kubectl apply has removed. That happens if the previous manifest had a number
+// of pods, whose absence then counts as one. A StatefulSet that has never changed has lost no pod.
+func (p *preparation) restorePods(ctx context.Context, replicas int) error {
+	set, err := p.statefulSets.get(ctx, p.name)
+	if err != nil || set.Generation <= 1 || int(*set.Spec.Replicas) >= replicas {
+		return err
+	}
+	return p.statefulSets.patchIfUnchanged(ctx, set, "spec", fields{"replicas": replicas})
+}

@@ -82,7 +82,7 @@ storage:
   # Empty: PostgreSQL's WAL is on the volume of the data. This volume cannot be added or removed later.
   wal: ""
 
-# For PostgreSQL only.
+# For PostgreSQL and Valkey.
 backup:
   # As for cairn setup, such as s3://bucket/shop?region=eu-west-1. Empty: there are no backups.
   url: ""
@@ -117,6 +117,8 @@ rollout:
   bake: 30s
   # How long a changed pod may take to catch up.
   deadline: 10m
+  # Proceed while the maintenance window is closed.
+  ignoreWindow: false
 
 # Spread the pods over the zones, and tell Cairn the zone of each. This needs a ClusterRole that can get nodes.
 zones: true

@@ -61,3 +61,4 @@ extraVolumes: [{name: dictionaries, configMap: {name: dictionaries}}, {name: sha
 podSecurityContext: {fsGroup: 1000650000, runAsGroup: null}
 containerSecurityContext: {readOnlyRootFilesystem: false}
 serviceAccount: {annotations: {role: backups}}
+rollout: {ignoreWindow: true}

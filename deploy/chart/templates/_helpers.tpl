@@ -232,4 +232,7 @@ clients:
   {{- end }}
 bake: {{ .Values.rollout.bake }}
 deadline: {{ .Values.rollout.deadline }}
+{{- if .Values.rollout.ignoreWindow }}
+ignoreWindow: true
+{{- end }}
 {{- end }}
