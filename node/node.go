@@ -161,6 +161,7 @@ func (n *Node) open(ctx context.Context) (err error) {
 		}
 	}()
 	n.engine, n.lockedAt = eng, n.faults.clock()
+	n.budget.Requests().PauseWhile(eng.CompactionsLag)
 	disk, _ := platform.DiskOf(n.cfg.StoreDir) // a size of 0 means unknown
 	n.diskBytes = disk.Total
 	if err := maintenance.CheckStoreVersion(eng); err != nil {

@@ -27,6 +27,7 @@ type Intake struct {
 	running   bySize
 	forwarded bySize // writes of other nodes; separate, because two nodes could otherwise wait for each other
 
+	isPaused       func() bool // see PauseWhile
 	waits, refused atomic.Uint64
 }
 
@@ -72,6 +73,7 @@ type share struct {
 func newIntake(limit Limit) *Intake {
 	part := func(fraction int64) *requestPool { return newRequestPool(limit.orDefault() / fraction) }
 	return &Intake{
+		isPaused:  func() bool { return false },
 		unread:    part(unreadFraction),
 		receiving: part(receivingFraction),
 		arriving:  part(receivingFraction),
@@ -80,6 +82,13 @@ func newIntake(limit Limit) *Intake {
 		forwarded: bySize{medium: part(runningFraction / 2), large: part(runningFraction / 2)},
 	}
 }
+
+// PauseWhile keeps large requests from running while the store cannot keep up with them. It would otherwise block all
+// writes, including those of small requests and of the check of the disk. Call it before the Intake is used.
+func (in *Intake) PauseWhile(storeLags func() bool) { in.isPaused = storeLags }
+
+// Pauses reports whether a request of the given size must not start at the moment, even if it has room to run.
+func (in *Intake) Pauses(bytes int) bool { return bytes > RequestWindowBytes && in.isPaused() }
 
 // NewSender returns the share of a new connection.
 func (in *Intake) NewSender() *Sender {
@@ -93,6 +102,9 @@ func (in *Intake) NewSender() *Sender {
 // AdmitForwarded takes room for a write of another node, or fails with ErrBusy. It never waits, because the write
 // shares its stream with all other requests of that node. The caller releases the Request.
 func (in *Intake) AdmitForwarded(bytes int) (*Request, error) {
+	if in.Pauses(bytes) {
+		return nil, ErrBusy
+	}
 	room, ok := in.forwarded.of(bytes).try(bytes)
 	if !ok {
 		return nil, ErrBusy

@@ -51,3 +51,14 @@ func TestForwardedWritesAreLimitedBySize(t *testing.T) {
 		t.Errorf("a large write after another one has ended: %v", err)
 	}
 }
+
+func TestOnlyLargeRequestsPauseWhileStoreLags(t *testing.T) {
+	in := newIntake(512 << 20)
+	in.PauseWhile(func() bool { return true })
+	if _, err := in.AdmitForwarded(1 << 20); !errors.Is(err, ErrBusy) {
+		t.Errorf("a large forwarded write: got %v, want %v", err, ErrBusy)
+	}
+	if _, err := in.AdmitForwarded(RequestWindowBytes); err != nil {
+		t.Errorf("a medium forwarded write: %v", err)
+	}
+}

@@ -386,6 +386,15 @@ func (p *Pebble) Size(s Span) (uint64, error) {
 	return n, wrap("store", err)
 }
 
+// CompactionsLag reports whether level 0 is halfway to the size at which Pebble blocks all commits.
+func (p *Pebble) CompactionsLag() bool {
+	if p.lifecycle.enter() != nil {
+		return false
+	}
+	defer p.lifecycle.leave()
+	return p.db.Metrics().Levels[0].Sublevels >= stopWritesAtSublevels/2
+}
+
 // Metrics implements Engine.
 func (p *Pebble) Metrics() Metrics {
 	if p.lifecycle.enter() != nil {

@@ -71,6 +71,8 @@ const (
 	slowReadTime = time.Second
 	// requestWaitMax limits each wait of a request for room. It is enough for a full line on a slow disk.
 	requestWaitMax = time.Minute
+	// pausePoll is how often a large request checks whether the store still lags. A compaction takes much longer.
+	pausePoll = 50 * time.Millisecond
 	// slowSendTime is how long a client may take to send a request before it must make way for others. sendTimeout
 	// limits that time altogether: the largest write then needs 26 kB/s.
 	slowSendTime = time.Second

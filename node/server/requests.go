@@ -64,7 +64,17 @@ func (r *incoming) awaitSender(done <-chan struct{}) bool {
 
 // run returns when there is room to decode and execute a request that was received.
 func (r *incoming) run(ctx context.Context, bytes int) error {
-	return r.wait(ctx, func(ctx context.Context) error { return r.room.Run(ctx, bytes) })
+	return r.wait(ctx, func(ctx context.Context) error {
+		err := r.room.Run(ctx, bytes)
+		for err == nil && r.budget.backlog.memory.Requests().Pauses(bytes) {
+			select {
+			case <-ctx.Done():
+				err = context.Cause(ctx)
+			case <-time.After(pausePoll):
+			}
+		}
+		return err
+	})
 }
 
 // chargeParts charges a running transaction for its number of nested messages. An empty one takes two bytes on the
