@@ -134,8 +134,25 @@ FILE is YAML:
 		if c.Example == "" && strings.HasSuffix(c.Use, " FILE") {
 			c.Example = p.expand("  {program} " + c.Name() + " {file}")
 		}
+		if c.Name() == "reload" || c.Name() == "status" { // warnings recommend them without the file
+			setDefaultFile(c, p.Profile.File())
+		}
 	}
 	return root
+}
+
+// setDefaultFile makes the argument of a command from WithConfig optional.
+func setDefaultFile(c *cobra.Command, path string) {
+	c.Use = c.Name() + " [FILE]"
+	c.Long = cmp.Or(c.Long, c.Short+".") + "\n\nFILE is " + path + " by default."
+	c.Args = cobra.MaximumNArgs(1)
+	run := c.RunE
+	c.RunE = func(c *cobra.Command, args []string) error {
+		if len(args) == 0 {
+			args = []string{path}
+		}
+		return run(c, args)
+	}
 }
 
 // expand fills in the placeholders of a help text.

@@ -50,10 +50,22 @@ func (w *Warnings) Set(t Topic, text string) {
 // Setf formats a warning, and sets it. If the formatted text is empty, it clears the warning.
 func (w *Warnings) Setf(t Topic, format string, args ...any) { w.Set(t, fmt.Sprintf(format, args...)) }
 
-// SetTemporarily sets a warning about a past event, and clears it after EventWarningTTL.
+// SetTemporarily sets a warning about a past event, which no remedy can end. It clears the warning after
+// EventWarningTTL unless another one has replaced it, and the warning says so.
 func (w *Warnings) SetTemporarily(t Topic, text string) {
+	text += fmt.Sprintf(" (this warning ends after %.0f minutes)", EventWarningTTL.Minutes())
 	w.Set(t, text)
-	time.AfterFunc(EventWarningTTL, func() { w.Clear(t) })
+	time.AfterFunc(EventWarningTTL, func() {
+		w.mu.Lock()
+		isCurrent := w.texts[t] == text
+		if isCurrent {
+			delete(w.texts, t)
+		}
+		w.mu.Unlock()
+		if isCurrent {
+			w.notify()
+		}
+	})
 }
 
 // Clear removes the warning about a topic.
