@@ -148,7 +148,7 @@ func (a *impact) wouldStop(v *view, lost members) bool {
 		next = "correct the problems that cairn status names"
 	default:
 		if v.entry.paused {
-			what, next = "a paused shard would lose its leader", "end the pause with cairn shard resume"
+			what, next = "a paused shard would lose its leader", "end the pause with cairn shard resume SHARD"
 		}
 	}
 	a.findings.add(v.entry.id, what, next)

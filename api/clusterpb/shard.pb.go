@@ -326,7 +326,9 @@ type AgentStatus struct {
 	NodeId    uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Group     string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	Endpoint  string                 `protobuf:"bytes,3,opt,name=endpoint,proto3" json:"endpoint,omitempty"`
-	Problem   string                 `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"` // why the agent does not answer; empty: it does
+	Problem   string                 `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"`     // why the agent does not answer; empty: it does
+	Detached  bool                   `protobuf:"varint,70,opt,name=detached,proto3" json:"detached,omitempty"` // the problem is that the agent has no session with its node
+	Refusal   string                 `protobuf:"bytes,71,opt,name=refusal,proto3" json:"refusal,omitempty"`    // why a detached agent and its node have refused each other; empty: the agent was not reached
 	Copies    uint32                 `protobuf:"varint,5,opt,name=copies,proto3" json:"copies,omitempty"`
 	Leaders   uint32                 `protobuf:"varint,6,opt,name=leaders,proto3" json:"leaders,omitempty"` // copies that serve clients now
 	Bytes     uint64                 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
@@ -401,6 +403,20 @@ func (x *AgentStatus) GetEndpoint() string {
 func (x *AgentStatus) GetProblem() string {
 	if x != nil {
 		return x.Problem
+	}
+	return ""
+}
+
+func (x *AgentStatus) GetDetached() bool {
+	if x != nil {
+		return x.Detached
+	}
+	return false
+}
+
+func (x *AgentStatus) GetRefusal() string {
+	if x != nil {
+		return x.Refusal
 	}
 	return ""
 }
@@ -2964,12 +2980,14 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x10ShardGroupStatus\x125\n" +
 	"\x06record\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\x06record\x125\n" +
 	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\x12\x16\n" +
-	"\x06shards\x18\x03 \x01(\rR\x06shards\"\xfb\x04\n" +
+	"\x06shards\x18\x03 \x01(\rR\x06shards\"\xb1\x05\n" +
 	"\vAgentStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1a\n" +
 	"\bendpoint\x18\x03 \x01(\tR\bendpoint\x12\x18\n" +
-	"\aproblem\x18\x04 \x01(\tR\aproblem\x12\x16\n" +
+	"\aproblem\x18\x04 \x01(\tR\aproblem\x12\x1a\n" +
+	"\bdetached\x18F \x01(\bR\bdetached\x12\x18\n" +
+	"\arefusal\x18G \x01(\tR\arefusal\x12\x16\n" +
 	"\x06copies\x18\x05 \x01(\rR\x06copies\x12\x18\n" +
 	"\aleaders\x18\x06 \x01(\rR\aleaders\x12\x14\n" +
 	"\x05bytes\x18\a \x01(\x04R\x05bytes\x12\x12\n" +

@@ -15,7 +15,7 @@ func (c *checker) checkDatabases() {
 	isDetached := map[uint64]bool{}
 	for _, g := range c.cluster.Status.ShardGroups {
 		group := g.Record.GetName()
-		var detached []uint64
+		var detached []*clusterpb.AgentStatus
 		for _, a := range g.Agents {
 			c.checkBackups(a)
 			for _, id := range a.HotShards {
@@ -24,24 +24,42 @@ func (c *checker) checkDatabases() {
 					"cairn shard why "+name+" shows its keys. Cache or spread their requests, or raise split_load")
 			}
 			if a.Problem != "" && c.reachable[a.NodeId] {
-				detached = append(detached, a.NodeId)
+				detached = append(detached, a)
 				isDetached[a.NodeId] = true
 			}
 		}
-		if len(detached) > 0 {
-			c.add(databaseDetached, &clusterpb.ProblemSubjects{Nodes: detached, Keyspace: group},
-				fmt.Sprintf("the database of %s is not attached on %s, although Cairn runs there",
-					group, c.names.List(detached)),
-				"start the database there. If it runs, check that it listens on the socket in --agent, "+
-					"and whether it refuses the node: cairn events --kind refused,agent-detached")
+		reasonOf := func(a *clusterpb.AgentStatus) string { return a.Problem + a.Refusal }
+		for _, agents := range groupBy(detached, reasonOf) {
+			c.addDetached(group, agents)
 		}
 	}
 	for _, n := range c.cluster.Status.Nodes {
 		if id, problem := n.Node.NodeId, n.Report.GetProblem(); problem != "" && !isDetached[id] {
 			c.add(databaseUnhealthy, onNodes(id),
 				fmt.Sprintf("the database on %s is not healthy: %s", c.names.Node(id), problem),
-				"read the warnings of its copies (cairn shard show), or the log of the database")
+				"read the warnings of its copies in this list, or the log of the database")
 		}
+	}
+}
+
+// addDetached reports agents that have the same reason for not answering.
+func (c *checker) addDetached(group string, agents []*clusterpb.AgentStatus) {
+	subjects := &clusterpb.ProblemSubjects{Keyspace: group}
+	for _, a := range agents {
+		subjects.Nodes = append(subjects.Nodes, a.NodeId)
+	}
+	nodes := c.names.List(subjects.Nodes)
+	cause := fmt.Sprintf("the database of %s is not attached on %s", group, nodes)
+	switch a := agents[0]; {
+	case !a.Detached:
+		c.add(databaseDetached, subjects,
+			fmt.Sprintf("the database of %s does not answer on %s: %s", group, nodes, a.Problem),
+			"read the logs of the database and of its agent there, and check their disks")
+	case a.Refusal != "":
+		c.add(databaseDetached, subjects, cause+": "+a.Refusal, "remove that cause. The node then attaches it again")
+	default:
+		c.add(databaseDetached, subjects, cause+", although Cairn runs there",
+			"start the database there. If it runs, check that it listens on the socket in --agent")
 	}
 }
 
@@ -63,7 +81,8 @@ func (c *checker) checkBackups(a *clusterpb.AgentStatus) {
 				"; then cairn shard backup create "+name+" --wait")
 		case backup.Overdue:
 			c.add(backupOverdue, subjects, cause,
-				"cairn events --kind backup --shard "+name+" shows whether backups hang, fail or are interrupted")
+				"cairn events --kind backup --shard "+name+" shows whether backups hang, fail or are interrupted. "+
+					"To catch up: cairn shard backup create "+name+" --wait")
 		case backup.ArchiveLagging:
 			c.add(archiveLagging, subjects, cause, check+logPilesUp)
 		default:

@@ -136,8 +136,11 @@ func (c *checker) checkSymptoms() {
 		id, state := n.Node.NodeId, n.Node.State
 		inService := state == metapb.NodeState_NODE_STATE_ACTIVE || state == metapb.NodeState_NODE_STATE_LEAVING
 		if n.Reachable && !inService {
-			c.add(nodeNotActive, onNodes(id),
-				fmt.Sprintf("%s answers, but its state is %s", c.names.Node(id), enumName("NODE_STATE_", state)),
+			cause := fmt.Sprintf("%s answers, but its state is %s", c.names.Node(id), enumName("NODE_STATE_", state))
+			if reason := n.Node.Reason; reason != "" {
+				cause += ": " + c.names.Expand(reason)
+			}
+			c.add(nodeNotActive, onNodes(id), cause,
 				"if it has just started, ask again; otherwise see cairn node ls, and read its log")
 		}
 		for _, w := range n.Warnings {

@@ -134,7 +134,7 @@ func (c *Cluster) stop(ids ...int) {
 	for _, id := range ids {
 		c.Status.Nodes[id-1] = &clusterpb.NodeEntry{Node: c.node(id).Node, Error: "refused"}
 		c.node((id+1)%3 + 1).Supports = []*clusterpb.SupportEntry{{Node: uint64(id)}}
-		c.agent(id).Problem = "refused"
+		detach(c.agent(id))
 		c.agent(id).Leaders = 0
 	}
 }
@@ -214,16 +214,24 @@ var faults = []struct {
 	}},
 	{"alarms are raised", func(c *Cluster) { c.node(2).Alarms = []string{"NOSPACE", "CORRUPT"} }},
 	{"the leader's database is detached", func(c *Cluster) {
-		c.agent(1).Problem = "detached"
+		detach(c.agent(1))
 		c.agent(1).Leaders = 0
 		c.node(1).Report = &metapb.NodeReport{Problem: "not attached"}
 	}},
 	{"a database is unhealthy", func(c *Cluster) { c.node(2).Report = &metapb.NodeReport{Problem: "read-only"} }},
-	{"two databases are detached", func(c *Cluster) { c.agent(2).Problem, c.agent(3).Problem = "gone", "gone" }},
+	{"two databases are detached", func(c *Cluster) {
+		detach(c.agent(2))
+		detach(c.agent(3))
+	}},
+	{"one database refuses its node, and another hangs", func(c *Cluster) {
+		detach(c.agent(2))
+		c.agent(2).Refusal = "the storage belongs to node 7, not 2"
+		c.agent(3).Problem = "context deadline exceeded"
+	}},
 	{"writes wait", func(c *Cluster) {
 		c.useInSyncSet("in in witness")
 		c.shard().Shard.MinCopies = 2
-		c.agent(2).Problem = "detached"
+		detach(c.agent(2))
 	}},
 	{"a copy lags", func(c *Cluster) { c.useInSyncSet("in in out") }},
 	{"the only other copy lags", func(c *Cluster) { c.useInSyncSet("in out witness") }},
@@ -408,4 +416,9 @@ func readFile(t *testing.T, path string) string {
 		t.Fatal(err)
 	}
 	return string(text)
+}
+
+func detach(a *clusterpb.AgentStatus) {
+	a.Problem = "the storage agent is not attached"
+	a.Detached = true
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // The kinds of problems. A new kind also needs a row in docs/reference/problems.md, and a case in
-// node/e2e/problems_test.go.
+// node/e2e/problems_test.go that follows its advice.
 const (
 	unchecked         = clusterpb.ProblemKind_PROBLEM_KIND_UNCHECKED
 	noQuorum          = clusterpb.ProblemKind_PROBLEM_KIND_NO_QUORUM

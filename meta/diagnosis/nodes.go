@@ -61,10 +61,16 @@ func (c *checker) checkNodes() {
 			next = "check the machine's load and disk. If ps shows the process in state T, continue it with kill -CONT"
 		}
 		ids := idsOf(nodes)
+		if !nodes[0].Unresponsive && !slices.ContainsFunc(c.problems, isNoQuorum) { // no node can join without one
+			next += ". To replace a lost machine, add --replace-lost=" + c.names.Node(ids[0]) +
+				" to the output of cairn setup --print-join"
+		}
 		c.add(nodeUnreachable, onNodes(ids...),
 			fmt.Sprintf("cannot reach %s: %s", c.names.List(ids), c.names.Expand(nodes[0].Error)), next)
 	}
 }
+
+func isNoQuorum(p *clusterpb.Problem) bool { return p.Kind == noQuorum }
 
 func isUnreachableMember(n *clusterpb.NodeEntry) bool {
 	return !n.Reachable && !liveness.IsFinal(n.Node.State)
@@ -134,11 +140,14 @@ func (c *checker) checkHealth() {
 		name := c.names.Node(id)
 		c.checkPools(id, n.Health.GetLoad())
 		if problem, remedy := liveness.FrequentFailovers(n.Health); problem != "" {
-			c.add(frequentFailovers, onNodes(id), name+" "+c.names.Expand(problem), remedy)
+			c.add(frequentFailovers, onNodes(id), name+" "+c.names.Expand(problem),
+				fmt.Sprintf("%s. The problem ends after %.0f minutes without a failover", remedy,
+					liveness.FailoverMemory.Minutes()))
 		}
 		if slow := n.Health.GetSlow(); slow != "" && c.reachable[id] {
 			c.add(nodeSlow, onNodes(id), name+" is slow: "+slow,
-				"check its disk and CPU. To take load off it: cairn node drain "+name)
+				"check its disk and CPU. To take load off it: cairn node drain "+name+
+					", and afterwards cairn node uncordon "+name)
 		}
 	}
 }
@@ -189,7 +198,8 @@ func (c *checker) checkClocks() {
 		c.add(revisionAhead, &clusterpb.ProblemSubjects{Keyspace: a.Keyspace, Ranges: []uint64{a.RangeId}},
 			fmt.Sprintf("the revision of r%d is %s ahead of the time (ranges of keyspace %s that are ahead: %d)",
 				a.RangeId, aheadBy, a.Keyspace, a.Ranges),
-			"check the clocks. Requests and compaction work as before. To restore a snapshot from before the fault, "+
+			"check the clocks. Requests and compaction work as before, and the problem ends when the time has caught "+
+				"up. To restore a snapshot from before the fault, "+
 				fmt.Sprintf("add %d to --bump-revision", a.LeadMicros))
 	}
 }

@@ -88,11 +88,22 @@ func (x selection) details(field func(*kvpb.VerdictTotal) string) string {
 func (x selection) why() string {
 	switch {
 	case len(x.subjects.Shards) > 0:
-		return "cairn shard why " + shardName(x.group, x.subjects.Shards[0])
+		return "cairn shard why " + x.first()
 	case len(x.subjects.Ranges) > 0:
-		return "cairn range why " + base.RangeID(x.subjects.Ranges[0]).String()
+		return "cairn range why " + x.first()
 	}
 	return ""
+}
+
+// first returns the name of the first shard or range, or a placeholder if the index has none of them.
+func (x selection) first() string {
+	switch {
+	case len(x.subjects.Shards) > 0:
+		return shardName(x.group, x.subjects.Shards[0])
+	case len(x.subjects.Ranges) > 0:
+		return base.RangeID(x.subjects.Ranges[0]).String()
+	}
+	return strings.ToUpper(x.noun())
 }
 
 func listSome(names []string, separator string) string {
@@ -167,7 +178,7 @@ func (c *checker) howToFindLeaders(x selection) string {
 			}
 		}
 	}
-	return "cairn shard ls " + x.group + ", then cairn shard show for one of them"
+	return "cairn shard ls " + x.group + ", then cairn shard show " + x.first()
 }
 
 // checkRedundancy reports the ranges that serve, but do not keep their promise.
@@ -180,7 +191,8 @@ func (c *checker) checkRedundancy(s scope) {
 			"correct the problems below, or wait for the repair. "+x.why()+" shows what it waits for")
 	}
 	x = s.where(func(v allocator.Verdict) bool { return serves(v) && !v.LacksCopies() && v.Exposed() && v.Paused })
-	c.addFor(x, promiseBroken, "a pause prevents a failover for "+x.text, "end the pause with cairn shard resume")
+	c.addFor(x, promiseBroken, "a pause prevents a failover for "+x.text,
+		"end the pause with cairn shard resume "+x.first())
 
 	x = s.where(func(v allocator.Verdict) bool { return serves(v) && !v.LacksCopies() && v.Exposed() && !v.Paused })
 	if x.count > 0 {
@@ -198,7 +210,7 @@ func (c *checker) checkRedundancy(s scope) {
 	x = s.where(func(v allocator.Verdict) bool { return v.Violated != "" })
 	c.addFor(x, constraintViolated,
 		"the constraint "+x.details((*kvpb.VerdictTotal).GetViolated)+" is violated for "+x.text,
-		x.why()+" shows whether it can move")
+		x.why()+" shows whether it can move. Otherwise add a node that meets the constraint, or change the policy")
 }
 
 // describeLack describes the worst of some totals that lack copies or witnesses.
@@ -218,7 +230,7 @@ func describeLack(totals []*kvpb.VerdictTotal) string {
 
 // checkInSyncSets reports why shards with an in-sync set are less safe than their number of voters suggests.
 func (c *checker) checkInSyncSets(s scope) {
-	inspect := "cairn shard ls " + s.group + " marks the copies that are out"
+	inspect := "cairn shard ls " + s.group + " marks the copies that are out. Correct their problems below"
 	x := s.where(func(v allocator.Verdict) bool { return v.Alone })
 	c.addFor(x, singleCopy, "only one copy is in sync for "+x.text,
 		"do not stop that copy, because no other can take over. "+inspect)
@@ -247,7 +259,8 @@ func (c *checker) checkAccounted(s scope) {
 		name := k.record.Name
 		c.addFor(scope{s.group, []*keyspaceVerdicts{k}}.where(isUnknown), unchecked,
 			"the creation of "+name+" has not finished",
-			fmt.Sprintf("if its command has ended, repeat that command, or run cairn %s drop %s", noun, name))
+			"if its command has ended, repeat that command, or run "+
+				fmt.Sprintf("cairn %s drop %s --yes-delete-all-of %[2]s", noun, name))
 	}
 	x := created.where(isUnknown)
 	c.addFor(x, unchecked, "no node has reported on "+x.text,
@@ -270,13 +283,13 @@ func (c *checker) checkStuck(s scope) {
 			x.subjects.Shards = smallest(x.subjects.Shards, t.Shards...)
 			x.subjects.Ranges = smallest(x.subjects.Ranges, t.Ranges...)
 		}
-		subject := strings.TrimPrefix(x.why(), "cairn "+s.noun()+" why ")
+		subject := x.first()
 		if x.count > 1 { // the planner may not have looked at all ranges yet
 			subject = fmt.Sprintf("at least %d %ss", x.count, s.noun())
 		}
 		c.add(cannotMove, x.subjects,
 			subject+" cannot "+describeMotive(totals[0])+": "+c.names.Expand(totals[0].Stuck),
-			x.why()+" shows what excludes each node")
+			x.why()+" shows what excludes each node. Add a node, or change the policy")
 	}
 }
 

@@ -116,7 +116,7 @@ func (c *cluster) checkDrain(op *metapb.Operation) error {
 		}
 		if hasDrainedVoter && !hasSuccessor && r.Shard.GetPaused() {
 			return refuse(desc.ShardName(r.RangeDescriptor)+" is paused, so no other copy could take over",
-				"end the pause with cairn shard resume")
+				"end the pause with cairn shard resume "+desc.ShardName(r.RangeDescriptor))
 		}
 		if hasDrainedVoter && !hasSuccessor && len(r.unfit) > 0 {
 			return refuse(fmt.Sprintf("no other copy of %s/%d could take over",

@@ -28,6 +28,9 @@ func (s *Shards) Inspect(
 		requested, err := readStatus(ctx, g, selected)
 		if err != nil {
 			a.Problem = reasonOf(err)
+			if g.isDetached() {
+				a.Detached, a.Refusal = true, g.agent.Refusal()
+			}
 		} else if v, ok := g.Storage.(*service); ok {
 			a.Problem = reasonOf(v.unavailable())
 		}
@@ -101,7 +104,7 @@ func limitWarnings(group string, all []*clusterpb.Warning) []*clusterpb.Warning 
 		Kind:    all[maxCopyWarnings].Kind,
 		Subject: group,
 		Cause:   fmt.Sprintf("%d more warnings", len(all)-maxCopyWarnings),
-		Next:    "cairn shard ls " + group + ", then cairn shard show",
+		Next:    "cairn shard ls " + group + " lists the shards, and cairn shard show SHARD the warnings of one",
 	})
 }
 

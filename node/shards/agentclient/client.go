@@ -71,7 +71,8 @@ type Client struct {
 	flush   chan chan struct{}      // requests a call of Lend; the channel that is sent is closed after the answer
 	wg      sync.WaitGroup          // the goroutines for which Run waits
 
-	leastFailoverAfter atomic.Int64 // see LeastFailoverAfter
+	leastFailoverAfter atomic.Int64           // see LeastFailoverAfter
+	refusal            atomic.Pointer[string] // see Refusal
 
 	// configuring is a mutex that guards config and serializes the calls of Configure and Verify. It is a semaphore
 	// because a wait for a sync.Mutex would stop the clock of testing/synctest.
@@ -111,6 +112,14 @@ func New(cfg Config) (a *Client, err error) {
 // Attached reports whether the agent has a session now.
 func (a *Client) Attached() bool { return a.session.Load() != nil }
 
+// Refusal returns why the agent and the node have refused each other at the latest attempt to attach, or "".
+func (a *Client) Refusal() string {
+	if reason := a.refusal.Load(); reason != nil {
+		return *reason
+	}
+	return ""
+}
+
 // LeastFailoverAfter returns shard.Description.FailoverAfter of the latest session, even if that session has ended.
 func (a *Client) LeastFailoverAfter() time.Duration {
 	return time.Duration(a.leastFailoverAfter.Load())
@@ -136,15 +145,15 @@ func (a *Client) Run(ctx context.Context, copies Copies) {
 	silenceTimer := time.AfterFunc(leadership.LoanTimeout, func() {
 		a.reportNotAttached(ctx, clusterpb.Kind_KIND_AGENT_DETACHED, noAnswer(leadership.LoanTimeout))
 	})
-	for refusal := ""; ctx.Err() == nil; {
+	for ctx.Err() == nil {
 		notBefore := time.After(base.RetryMax)
 		next, err := a.attach(ctx)
 		silenceTimer.Stop()
 		if err == nil {
-			refusal = ""
+			a.refusal.Store(nil)
 			a.reportNotAttached(ctx, clusterpb.Kind_KIND_AGENT_DETACHED, a.serve(ctx, copies, next))
-		} else if err.Error() != refusal {
-			refusal = err.Error()
+		} else if reason := status.Convert(err).Message(); reason != a.Refusal() {
+			a.refusal.Store(&reason)
 			a.reportNotAttached(ctx, clusterpb.Kind_KIND_REFUSED, err)
 		}
 		select {
@@ -158,6 +167,8 @@ func (a *Client) Run(ctx context.Context, copies Copies) {
 // attach waits until the agent answers, and checks that it is compatible.
 func (a *Client) attach(ctx context.Context) (*session, error) {
 	for state := a.conn.GetState(); state != connectivity.Ready && ctx.Err() == nil; state = a.conn.GetState() {
+		// An agent that has refused the node is gone.
+		a.refusal.Store(nil)
 		a.conn.Connect() // connect first: the shorter Attach takes, the stricter the check of the agent's clock below
 		a.conn.WaitForStateChange(ctx, state)
 	}
