@@ -1,13 +1,16 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
+	"os/signal"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -41,13 +44,22 @@ With NAME, the machine runs the agent cairn-NAME, which must be installed on it.
 be a witness.
 
 If the database has only one copy, it grows, and the command waits for the new copies. The second machine gets an
-observer, which follows but never takes over. With the third machine, the database has three copies, and fails over.`,
+observer, which follows but never takes over. With the third machine, the database has three copies, and fails over.
+
+With --replace-lost, the machine takes the place of a lost one that had its address. If the lost machine had another
+address, name it, as in --replace-lost=db3. The lost machine can never return with its store, and its copies are made
+again from the others. The other machines must have a quorum.`,
 		Example: `  CAIRN_TOKEN=… cairn join 10.0.0.1:7400
   CAIRN_TOKEN=… cairn join 10.0.0.1:7400 postgres --backup s3://bucket/shop --virtual-ip 10.0.0.100
-  CAIRN_TOKEN=… cairn join 10.0.0.1:7400 valkey --set bin_dir=/opt/valkey/bin`,
+  CAIRN_TOKEN=… cairn join 10.0.0.1:7400 valkey --set bin_dir=/opt/valkey/bin
+  CAIRN_TOKEN=… cairn join 10.0.0.1:7400 postgres --replace-lost
+  CAIRN_TOKEN=… cairn join 10.0.0.1:7400 postgres --replace-lost=db3`,
 		Args: cobra.RangeArgs(1, 2),
 	}
 	flags := addMachineFlags(c)
+	lost := c.Flags().String("replace-lost", "",
+		"retire the lost machine that had this address; as --replace-lost=`NODE`, also a lost one at another address")
+	c.Flags().Lookup("replace-lost").NoOptDefVal = lostAtThisAddress
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if err := membership.CheckAddress(args[0]); err != nil {
 			return cli.UsageErrorf("%w: give the HOST:PORT of a member", err)
@@ -65,31 +77,45 @@ observer, which follows but never takes over. With the third machine, the databa
 			return err
 		}
 		in.machine.Token = token
-		return explainLocal(c, in.join(c.Context()))
+		ctx, stop := signal.NotifyContext(c.Context(), syscall.SIGHUP) // a lost terminal must not skip EndReplaceLost
+		defer stop()
+		return explainLocal(c, in.join(ctx, *lost))
 	}
 	return c
 }
 
-func (in *installer) join(ctx context.Context) error {
+// join makes this machine a member. lost is the value of --replace-lost.
+func (in *installer) join(ctx context.Context, lost string) error {
 	if err := in.check(ctx, nil /* more */); err != nil || in.checkOnly {
 		return err
 	}
 	if in.isMember(ctx) { // a member needs no token
 		in.machine.Token = ""
+	} else {
+		in.machine.ReplaceLost = lost != ""
 	}
-	if err := in.start(ctx); err != nil {
+	err := in.start(ctx)
+	if in.conn != nil {
+		defer func() { _ = in.conn.Close() }()
+	}
+	if err == nil {
+		err = in.awaitAdmission(ctx)
+	}
+	if err := errors.Join(err, in.machine.EndReplaceLost(ctx, err == nil /* hasJoined */)); err != nil {
 		return err
-	}
-	defer func() { _ = in.conn.Close() }()
-	if err := in.awaitNode(ctx, func() bool { return in.isMember(ctx) }); err != nil {
-		return fmt.Errorf("%w; for a new token, run cairn setup --print-join on a member", err)
 	}
 	if own := identityOf(ctx, in.conn).GetClusterId(); own != 0 && in.cluster != 0 && own != in.cluster {
 		return fmt.Errorf("this machine is a member of another cluster than %s: if that cluster is gone, stop the "+
 			"units, move %s and the data of its database away, and repeat the command", in.machine.Join, cli.UsualStore)
 	}
+	if err := in.removeLost(ctx, lost); err != nil {
+		return err
+	}
 	if in.machine.Agent != nil {
 		if err := in.awaitAgent(ctx); err != nil {
+			return err
+		}
+		if err := in.awaitAttached(ctx); err != nil {
 			return err
 		}
 	}
@@ -306,15 +332,27 @@ func (in *installer) isMember(ctx context.Context) bool {
 
 // awaitNode waits for a condition, unless the node stops for good.
 func (in *installer) awaitNode(ctx context.Context, condition func() bool) error {
+	return in.awaitReason(ctx, func() (bool, string, error) { return condition(), "", nil })
+}
+
+// awaitReason is like awaitNode, but poll can fail, and can tell why it is not done. Each new reason is printed.
+func (in *installer) awaitReason(ctx context.Context, poll func() (done bool, reason string, _ error)) error {
+	var printed string
 	wait := await.Loop{Limit: nodeStartTimeout, Interval: pollInterval}
 	err := wait.Until(ctx, func(ctx context.Context) (bool, error) {
-		if condition() {
-			return true, nil
+		done, reason, err := poll()
+		if done || err != nil {
+			return done, err
+		}
+		if reason != "" && reason != printed {
+			printed = reason
+			in.sayf("waiting: %s", reason)
 		}
 		return false, in.machine.UnitFailure(ctx)
 	})
 	if _, stopped := errors.AsType[*await.StoppedError](err); stopped && ctx.Err() == nil {
-		return fmt.Errorf("the node is not ready after %s: %s", nodeStartTimeout, setup.LastLogLine(ctx, "cairn"))
+		return fmt.Errorf("the node is not ready after %s: %s", nodeStartTimeout,
+			cmp.Or(printed, setup.LastLogLine(ctx, "cairn")))
 	}
 	return err
 }

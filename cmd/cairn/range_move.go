@@ -139,15 +139,25 @@ preference (cairn policy).`,
 	resolve := s.adapt(c, e)
 	to := c.Flags().String("to", "", "`NODE` of the new leader (required)")
 	dry := dryRunFlag(c)
-	requireNodes(c, e, "to")
+	cli.CompleteFlag(c, "to", cli.Completer(e, listNodes))
 	force, timeout, at := false, cli.ChangeTimeout, &atFlag{}
-	if s == shardSubject {
+	if s == rangeSubject {
+		_ = c.MarkFlagRequired("to") // the flag was just defined
+	} else {
+		c.Flags().Lookup("to").Usage = "`NODE` of the new leader (default: any copy that can take over)"
 		timeout, at = base.ShardTransferTimeout, addAtFlag(c)
 		c.Flags().BoolVar(&force, "force", false,
 			"transfer the leadership even if a copy lags or reports an obstacle to a failover")
 	}
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		r, rangeErr := resolve(ctx, cl, args)
+		if rangeErr == nil && s == shardSubject && *to == "" {
+			successor, err := chooseSuccessor(ctx, cl, args[0], force, out.nodes)
+			if err != nil {
+				return err
+			}
+			*to = successor
+		}
 		n, nodeErr := out.nodes.Parse(*to)
 		if err := cli.JoinUsageErrors(rangeErr, nodeErr); err != nil {
 			return err

@@ -3,12 +3,14 @@ package membership
 import (
 	"cmp"
 	"errors"
+	"strconv"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/security/pki"
 )
 
 // Refused is a permanent error: retrying the same request cannot succeed. Reason has the cause and the remedy.
@@ -57,7 +59,10 @@ var ErrGRPCNotInitialised = status.Error(codes.Unavailable, ErrNotInitialised.Er
 // Joining is returned for requests that only a member can serve, by a node that is looking for its cluster. A later
 // retry may succeed.
 type Joining struct {
-	Reason  string
+	Reason string
+	// TokenRejected is set if another node has rejected this node's join token.
+	TokenRejected bool
+
 	message error // Reason with its causes, and with placeholders for settings; may be nil
 }
 
@@ -72,6 +77,35 @@ func (e *Joining) Describe(name base.SettingNamer) string {
 		return e.Error()
 	}
 	return joiningText + ": " + base.DescribeError(e.message, name)
+}
+
+// The details of a Joining's status.
+const (
+	joiningReason    = "JOINING"
+	reasonKey        = "reason"
+	tokenRejectedKey = "token_rejected"
+)
+
+// Status returns the error as a client receives it. JoiningOf converts it back.
+func (e *Joining) Status() error {
+	plain := status.New(codes.Unavailable, e.Error())
+	info := &errdetails.ErrorInfo{
+		Domain:   "cairn",
+		Reason:   joiningReason,
+		Metadata: map[string]string{reasonKey: e.Reason, tokenRejectedKey: strconv.FormatBool(e.TokenRejected)},
+	}
+	detailed, _ := plain.WithDetails(info) // fails for invalid UTF-8
+	return cmp.Or(detailed, plain).Err()
+}
+
+// JoiningOf returns the Joining from which the error of a call was made, or nil.
+func JoiningOf(err error) *Joining {
+	for _, detail := range status.Convert(err).Details() {
+		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.Reason == joiningReason {
+			return &Joining{Reason: info.Metadata[reasonKey], TokenRejected: info.Metadata[tokenRejectedKey] == "true"}
+		}
+	}
+	return nil
 }
 
 // Unwrap makes a Joining match ErrNotInitialised.
@@ -91,7 +125,7 @@ func RefuseSelfJoin(address string) error {
 
 func joiningf(format string, args ...any) *Joining {
 	message := base.SettingErrorf(format, args...)
-	return &Joining{Reason: message.Error(), message: message}
+	return &Joining{Reason: message.Error(), TokenRejected: errors.Is(message, pki.ErrToken), message: message}
 }
 
 // fromWire converts a gRPC status back to Refused if it was one. All other errors are retryable: an overloaded,

@@ -2,7 +2,6 @@ package membership
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	mrand "math/rand/v2"
@@ -17,7 +16,6 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/security/pki"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -111,7 +109,7 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 			j.waiting.Store(waiting)
 			if waiting != nil && waiting.Reason != logged {
 				level := slog.LevelInfo
-				if errors.Is(waiting.message, pki.ErrToken) {
+				if waiting.TokenRejected {
 					level = slog.LevelWarn
 				}
 				j.cfg.Logger.Log(ctx, level, "waiting to join a cluster", "reason", waiting.Reason)

@@ -84,7 +84,7 @@ func ToStatus(err error) error {
 	case errors.As(err, &refused):
 		return refused.Status()
 	case errors.As(err, &joining):
-		return status.Error(codes.Unavailable, joining.Error())
+		return joining.Status()
 	case errors.As(err, &declined):
 		return rest.Error(refusalCodes[declined.For], declined.Reason, declined.Instead)
 	case errors.As(err, &typed):

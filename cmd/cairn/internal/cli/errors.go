@@ -81,3 +81,6 @@ func Flatten(err error) []error {
 	}
 	return []error{err}
 }
+
+// CauseIsAbove is part of the launcher's last line, which follows the error of its node.
+const CauseIsAbove = "look for the cause above this line"

@@ -117,8 +117,9 @@ func (m *Machine) checkAgent(ctx context.Context, r *Report) {
 // checkStore refuses a store that the same command has not created, because it may belong to another cluster.
 func (m *Machine) checkStore() error {
 	if node := readNodeFile(); HasStore() && (node.Advertise == nil || (node.Join == nil) != (m.Join == "")) {
-		return fmt.Errorf("%s has the store of a node that this command has not set up: see cairn status, "+
-			"and move that directory away if its cluster is gone", cli.UsualStore)
+		return fmt.Errorf("%s has the store of a node that this command has not set up: see cairn status. "+
+			"If that node or its cluster is lost, run systemctl stop cairn, and move that directory away",
+			cli.UsualStore)
 	}
 	return nil
 }

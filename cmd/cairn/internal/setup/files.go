@@ -42,6 +42,13 @@ var writtenKeys = map[string]string{
 	"restore_from": "--restore-from",
 }
 
+// replaceLostLine is in NodeFile while the node may retire a lost one. If it stayed, the node could retire itself after
+// a start at which its disk was not mounted.
+const replaceLostLine = "replace-lost: true # cairn join removes this line\n"
+
+// joinKey matches the key join as this package writes it, with one address, and the character after it.
+var joinKey = regexp.MustCompile(`(?m)^join:\n  - \S+\n(\S|\z)`)
+
 var tokenLine = regexp.MustCompile(`(?m)^CAIRN_TOKEN=.*\n?`)
 
 // ParseKeys parses assignments of the form KEY=VALUE for Machine.Keys. The agent checks them later.
@@ -71,10 +78,36 @@ func (m *Machine) nodeEntries() []entry {
 	return entries
 }
 
+// nodeFile returns the text of NodeFile, with what the operator has added to it.
+func (m *Machine) nodeFile() (string, error) {
+	text, err := readIfExists(NodeFile)
+	if err != nil {
+		return "", err
+	}
+	text = strings.ReplaceAll(text, replaceLostLine, "")
+	if m.Join != "" { // an earlier command may have come from another member
+		key, err := withEntries("", []entry{{"join", []string{m.Join}}})
+		if err != nil {
+			return "", err
+		}
+		text = joinKey.ReplaceAllString(text, key+"$1")
+	}
+	if text, err = withEntries(text, m.nodeEntries()); err != nil {
+		return "", fmt.Errorf("%s: %w", NodeFile, err)
+	}
+	if !strings.Contains(text, joinComment) {
+		text += joinComment + m.JoinCommand() + "\n"
+	}
+	if m.ReplaceLost {
+		text = strings.TrimSuffix(text, "\n") + "\n" + replaceLostLine
+	}
+	return text, nil
+}
+
 // agentFile returns the text of the agent's file, with what the operator has added to it.
 func (m *Machine) agentFile() (string, error) {
 	entries := []entry{
-		{"directory", m.agentDirectory()},
+		{"directory", m.AgentDirectory()},
 		{"listen", net.JoinHostPort(m.Address.String(), strconv.Itoa(m.Agent.Port))},
 	}
 	for _, key := range slices.Sorted(maps.Keys(m.Keys)) { // without a tag, the value may be a number or a boolean
@@ -141,12 +174,9 @@ type file struct {
 
 // files returns the files of this machine, with what the operator has added to them.
 func (m *Machine) files() (all []file, _ error) {
-	text, err := completeFile(NodeFile, m.nodeEntries())
+	text, err := m.nodeFile()
 	if err != nil {
 		return nil, err
-	}
-	if !strings.Contains(text, joinComment) {
-		text += joinComment + m.JoinCommand() + "\n"
 	}
 	all = append(all, file{NodeFile, text, 0o644})
 	if m.Agent != nil {
@@ -206,6 +236,22 @@ func (m *Machine) WriteFiles(ctx context.Context) (changed []string, _ error) {
 		_, err = WriteFile(m.unitFile(), string(unit), 0o644)
 	}
 	return append(changed, m.unitFile()), err
+}
+
+// EndReplaceLost keeps the node from retiring a lost one later, even if ctx has ended. It stops a node that has not
+// joined, because that process has already read the setting.
+func (m *Machine) EndReplaceLost(ctx context.Context, hasJoined bool) error {
+	m.ReplaceLost = false
+	text, err := readIfExists(NodeFile)
+	if !strings.Contains(text, replaceLostLine) {
+		return err
+	}
+	_, err = WriteFile(NodeFile, strings.ReplaceAll(text, replaceLostLine, ""), 0o644)
+	if hasJoined {
+		return err
+	}
+	_, stopErr := run(context.WithoutCancel(ctx), "systemctl", "stop", "cairn")
+	return errors.Join(err, stopErr)
 }
 
 func (m *Machine) unitFile() string { return "/etc/systemd/system/" + m.Agent.Program() + ".service" }

@@ -26,7 +26,11 @@ type greeting struct {
 // checkCluster compares this machine with the member that it is about to join.
 func (m *Machine) checkCluster(ctx context.Context, r *Report) {
 	member, err := greet(ctx, m.Join)
-	if err != nil {
+	if err != nil && m.Join == m.Endpoint() {
+		r.refuse("cluster",
+			fmt.Errorf("%s is this machine: run cairn setup --print-join on a member, and its output here", m.Join))
+		return
+	} else if err != nil {
 		r.refuse("cluster", fmt.Errorf("%w: check the address, and the firewall of that machine", err))
 		return
 	}

@@ -3,7 +3,7 @@
 // and learns all about a database from the profile of its agent.
 //
 // Every step compares before it writes, so an interrupted command is simply repeated. No step deletes data, or replaces
-// a value that an operator has set.
+// a value that an operator has set, apart from the one address that the node joins.
 package setup
 
 import (
@@ -41,6 +41,8 @@ type Machine struct {
 	Address netip.Addr // at which the other machines reach this one
 	Join    string     // the HOST:PORT of a member; empty on the first machine
 	Token   string     // for Join
+	// ReplaceLost lets the node retire a lost one that had its address, until EndReplaceLost is called.
+	ReplaceLost bool
 
 	// Agent is nil if the machine runs no database. The other fields are optional, and go into the agent's file.
 	Agent       *installed.Agent
@@ -63,7 +65,7 @@ func (m *Machine) Repository() *profile.Repository { return cmp.Or(m.Backup, m.R
 
 // AgentAnswers reports whether the agent has started.
 func (m *Machine) AgentAnswers() bool {
-	conn, err := net.Dial("unix", filepath.Join(m.agentDirectory(), "agent.sock"))
+	conn, err := net.Dial("unix", filepath.Join(m.AgentDirectory(), "agent.sock"))
 	return err == nil && conn.Close() == nil
 }
 
@@ -75,7 +77,8 @@ func (m *Machine) VirtualAddress() string {
 	return netip.AddrPortFrom(m.VirtualIP, uint16(m.Agent.Port)).String()
 }
 
-func (m *Machine) agentDirectory() string { return "/var/lib/" + m.Agent.Program() }
+// AgentDirectory returns the directory with the agent's state and its data.
+func (m *Machine) AgentDirectory() string { return "/var/lib/" + m.Agent.Program() }
 
 // Endpoint returns the address of this machine's node.
 func (m *Machine) Endpoint() string {
@@ -127,9 +130,10 @@ func (m *Machine) Start(ctx context.Context, restart bool) error {
 	return nil
 }
 
-// UnitFailure returns why the node has stopped for good, or why the agent keeps exiting. Otherwise it returns nil.
+// UnitFailure returns why the node has stopped for good, or why it or the agent keeps exiting.
+// Otherwise it returns nil.
 func (m *Machine) UnitFailure(ctx context.Context) error {
-	units := [][2]string{{"cairn", "failed"}}
+	units := [][2]string{{"cairn", "failed"}, {"cairn", "auto-restart"}}
 	if m.Agent != nil {
 		units = append(units, [2]string{m.Agent.Program(), "auto-restart"})
 	}
@@ -140,15 +144,6 @@ func (m *Machine) UnitFailure(ctx context.Context) error {
 		}
 	}
 	return nil
-}
-
-// LastLogLine returns what the program of a unit has printed last.
-func LastLogLine(ctx context.Context, unit string) string {
-	line, err := run(ctx, "journalctl", "_SYSTEMD_UNIT="+unit+".service", "--lines=1", "--output=cat")
-	if err != nil || line == "" {
-		return "see journalctl -u " + unit
-	}
-	return line
 }
 
 // FindAddress returns the address that an earlier run has chosen, or else the one with which this machine reaches

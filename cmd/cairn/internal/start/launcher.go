@@ -71,8 +71,7 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 			}
 		case err != nil:
 			return cli.ExitErrorf(max(code, cli.ExitFailed),
-				"the node has ended: %v; look for the cause above this line (%s selects its version)",
-				err, launchFile(store))
+				"the node has ended: %v; %s (%s selects its version)", err, cli.CauseIsAbove, launchFile(store))
 		default:
 			return nil
 		}
