@@ -123,7 +123,7 @@ func TestHungDiskUnderAgentCausesFailover(t *testing.T) {
 	c.transfer(d.machine)
 	writer := c.startAddressClient(d.IP, "6432", patience)
 	writer.awaitWrite(d.machine, time.Now())
-	writer.finish(d.wantFailover(hungDiskWarning, "is not attached on db3"))
+	writer.finish(d.wantFailover(hungDiskWarning, "is not attached on db3", "does not answer on db3"))
 	c.healthy()
 }
 

@@ -122,7 +122,8 @@ func TestPrimaryOutlastsObstaclesOfItsAgent(t *testing.T) {
 	if n := p.SignalMatching("[local] authentication", 0); n > 2 {
 		t.Errorf("%d logins of the agent wait for the lock, want at most 2", n)
 	}
-	c.AwaitOutput("shard show pg/0", "the primary keeps running, but the agent cannot query it")
+	c.AwaitOutput("shard show pg/0", "the primary keeps running, but the agent cannot query it",
+		"the login waits for a lock on a system catalog")
 	do(admin, "commit")
 	p.wantPrimary(postmaster, "a lock on pg_authid")
 

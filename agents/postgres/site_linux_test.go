@@ -143,9 +143,8 @@ func (c *cluster) wantLostSiteToExit(lost []*machine) {
 func (m *machine) wantKeptRows(want string) {
 	kept, err := filepath.Glob(m.Path("pg/0/data.cairn-kept-*"))
 	m.cluster.Must(err)
-	m.byHand("rm", kept[0]+"/standby.signal", kept[0]+"/postgresql.auto.conf")
 	m.byHand("pg_ctl", "start", "-D", kept[0], "-l", kept[0]+"/log",
-		"-o", "-p 6433 -h '' --archive_mode=off -k "+m.Path("pg"))
+		"-o", "-p 6433 -h '' -k "+m.Path("pg"))
 	m.byHand("psql", "-h", m.Path("pg"), "-p", "6433", "-Atc", sqlRows, "-o", m.Path("pg/kept-rows"))
 	if got := strings.TrimSpace(m.Read("pg/kept-rows")); got != want {
 		m.cluster.Errorf("the data that was set aside has the rows %q, want %q", got, want)

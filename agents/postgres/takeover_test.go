@@ -191,14 +191,11 @@ func TestLatentFaultsAreNamed(t *testing.T) {
 		undo()
 		m.awaitAlert(0)
 	}
-	sql := func(do, undo string) func() {
-		p.exec(do)
-		return func() { p.exec(undo) }
+	for _, change := range []string{"valid until '2020-01-01'", "nologin", "nosuperuser noreplication"} {
+		c.pause() // otherwise the primary's agent would repair the role at once
+		p.exec("alter role cairn " + change)
+		fault(standby, "LOGIN or SUPERUSER", func() { c.Cairn("shard", "resume", "pg/0") })
 	}
-	fault(standby, "has expired",
-		sql("alter role cairn valid until '2020-01-01'", "alter role cairn valid until 'infinity'"))
-	fault(standby, "LOGIN", sql("alter role cairn nologin", "alter role cairn login"))
-	fault(standby, "SUPERUSER", sql("alter role cairn nosuperuser noreplication", "alter role cairn superuser"))
 	fault(standby, "default_transaction_read_only",
 		appendLine([]*machine{standby}, confFile, "default_transaction_read_only = on"))
 
@@ -242,9 +239,9 @@ func TestPasswordIsRotatedWithoutRestart(t *testing.T) {
 	failOver("a")
 
 	writePassword("third") // the agents keep the second one until the role changes
-	c.awaitProblem("ALTER ROLE cairn PASSWORD")
+	c.awaitProblem("has a new password")
 	failOver("b")
-	c.healthy().exec("alter role cairn password 'third'")
+	c.healthy().awaitWarning("has a new password").run(`cairn-postgres psql .*`, `cairn'`, `cairn' <<<$'third\nthird'`)
 	c.awaitProblem("No problems found")
 	c.transfer(c.others(c.primary())[0])
 	c.awaitRows("a,b")

@@ -44,8 +44,6 @@ const (
 	maxNamedProblems = 3
 	// statisticsDelay is how long the loadMeter may take to see a session that has ended.
 	statisticsDelay = 3 * time.Second
-	// passwordExpiryWarning is how long before its expiry the password causes a warning: longer than a weekend.
-	passwordExpiryWarning = 7 * 24 * time.Hour
 	// stuckAfter is how long a standby may neither stream nor make progress before it counts as unfit. By then, the
 	// agent has restarted it.
 	stuckAfter = 30 * time.Second

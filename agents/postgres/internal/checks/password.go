@@ -2,18 +2,20 @@ package checks
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
-	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 )
+
+// setPassword is the advice that gives the role a password. Its commit must not wait for the standbys, which may be
+// unable to log in until then.
+const setPassword = "set it on the primary: " +
+	`cairn-postgres psql -c 'set synchronous_commit = local' -c '\password cairn'`
 
 // passwordMatch caches whether a password matches a SCRAM verifier, because the comparison takes milliseconds.
 type passwordMatch struct {
@@ -31,28 +33,21 @@ func (m *passwordMatch) check(password, verifier string) bool {
 // checkRole returns why the other copies could not use this server as role cairn, or "". Roles are replicated, so the
 // check works on a standby too.
 func (i *inspector) checkRole(ctx context.Context, conn *pgx.Conn) (string, error) {
-	role, err := session.QueryOne[struct {
-		Verifier                           string
-		Login, Super, Expired, ExpiresSoon bool
-	}](ctx, conn, `
-		select coalesce(rolpassword, ''), rolcanlogin, rolsuper, coalesce(rolvaliduntil < now(), false),
-		       coalesce(rolvaliduntil < now() + $2::interval, false)
-		from pg_authid where rolname = $1`, server.AgentRole, passwordExpiryWarning)
-	if errors.Is(err, pgx.ErrNoRows) {
-		return "role cairn does not exist: create it with LOGIN SUPERUSER and the password in password_file", nil
-	} else if err != nil {
+	role, err := session.QueryAgentRole(ctx, conn)
+	if err != nil {
 		return "", err
 	}
-	works := i.checkPassword(role.Verifier, role.ExpiresSoon && !role.Expired)
-	needsPassword := i.local.Settings().TLS() != conf.TLSOn
+	works := i.checkPassword(role.Verifier)
+	isBroken := !role.IsIntact && i.copy.Mode.Upstream == "" // a foreign primary's role is repaired by the promotion
+	const broken = "role cairn is missing, has an expiry date, or lacks LOGIN or SUPERUSER: "
 	switch {
-	case !works && needsPassword:
+	case isBroken && i.local.State().Paused:
+		return broken + "the primary's agent repairs it after cairn shard resume " + i.local.Name(), nil
+	case isBroken:
+		return broken + "wait for the primary's agent to repair it", nil
+	case !works && i.local.Settings().TLS() != conf.TLSOn:
 		return fmt.Sprintf("role cairn does not have the password in %s, stored with scram-sha-256: "+
-			"correct the file on all nodes, or the role", i.local.Config().PasswordFile), nil
-	case role.Expired && needsPassword:
-		return "the password of role cairn has expired: ALTER ROLE cairn VALID UNTIL 'infinity'", nil
-	case !role.Login || !role.Super: // a superuser needs no REPLICATION, and has no connection limit
-		return "role cairn has lost an attribute: ALTER ROLE cairn LOGIN SUPERUSER", nil
+			"correct the file on all nodes, or %s", i.local.Config().PasswordFile, setPassword), nil
 	}
 	lineage := i.local.State().Lineage
 	if ctx.Err() != nil { // a switch ends ctx before it changes the lineage
@@ -63,7 +58,7 @@ func (i *inspector) checkRole(ctx context.Context, conn *pgx.Conn) (string, erro
 
 // checkPassword reports whether the agent's password matches that of its role. It switches to a new password in the
 // file if that one matches, and updates the warning.
-func (i *inspector) checkPassword(verifier string, expiresSoon bool) (works bool) {
+func (i *inspector) checkPassword(verifier string) (works bool) {
 	path := i.local.Config().PasswordFile
 	if path == "" {
 		return false
@@ -78,12 +73,7 @@ func (i *inspector) checkPassword(verifier string, expiresSoon bool) (works bool
 		i.local.Warnings().Setf(local.TopicPassword, "the agent would not start again: password_file: %v", err)
 	case works && stored != i.local.Dialer().Password():
 		i.local.Warnings().Setf(local.TopicPassword,
-			"%s has a new password, but the agent still uses the previous one: "+
-				"set it on the primary with ALTER ROLE cairn PASSWORD", path)
-	case expiresSoon:
-		i.local.Warnings().Setf(local.TopicPassword, "the password of role cairn expires within %d days: "+
-			"ALTER ROLE cairn VALID UNTIL 'infinity'",
-			passwordExpiryWarning/(24*time.Hour))
+			"%s has a new password, but the agent still uses the previous one: %s", path, setPassword)
 	default:
 		i.local.Warnings().Clear(local.TopicPassword)
 	}

@@ -12,7 +12,9 @@ import (
 )
 
 // ErrReplayPaused reports that an administrator has paused the replay of a standby.
-var ErrReplayPaused = errors.New("replay is paused: when you are done, run select pg_wal_replay_resume() there")
+var ErrReplayPaused = errors.New(
+	"replay is paused: when you are done, run this on its machine: " +
+		"cairn-postgres psql -c 'select pg_wal_replay_resume()'")
 
 // PauseCause tells who has paused the replay.
 type PauseCause int

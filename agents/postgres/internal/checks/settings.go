@@ -171,7 +171,8 @@ func (w *Watcher) InspectSettings(
 	}
 	hasModule, weakened := rows[0].HasModule, rows[0].Weakened
 	if weakened != "" {
-		w.local.Warnings().Setf(local.TopicSettings, "%s, so a failover may lose acknowledged commits", weakened)
+		w.local.Warnings().Setf(local.TopicSettings, "%s, so a failover may lose acknowledged commits: "+
+			"remove it from the declaration or from the server's files, and reload them", weakened)
 	} else {
 		w.local.Warnings().Clear(local.TopicSettings)
 	}

@@ -225,9 +225,8 @@ func (in *Instance) writeParameters(p map[string]string) (changed bool, err erro
 	in.written = p
 	if len(tampered) > 0 {
 		slices.Sort(tampered)
-		in.warnings.Setf(TopicDrift,
-			"reverted ALTER SYSTEM for %s: change the document or the agent's configuration file instead",
-			strings.Join(tampered, ", "))
+		in.warnings.SetTemporarily(TopicDrift, "reverted ALTER SYSTEM for "+strings.Join(tampered, ", ")+
+			": change the document or the agent's configuration file instead")
 	}
 	return changed || autoChanged, nil
 }

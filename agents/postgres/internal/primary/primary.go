@@ -270,8 +270,8 @@ func (p *Task) freeSenders(ctx context.Context, conn *pgx.Conn, c shard.Copy, se
 	return nil
 }
 
-// upkeep repairs settings and slots. Its errors are no reason to replace the primary. It rewrites the configuration
-// files even if the agent cannot query the server, because a bad setting may be the cause.
+// upkeep repairs settings, slots and the agents' role. Its errors are no reason to replace the primary. It rewrites the
+// configuration files even if the agent cannot query the server, because a bad setting may be the cause.
 func (p *Task) upkeep(task context.Context, conn *pgx.Conn, canQuery bool) {
 	ctx, cancel := context.WithTimeout(task, session.QueryTimeout)
 	defer cancel()
@@ -280,12 +280,15 @@ func (p *Task) upkeep(task context.Context, conn *pgx.Conn, canQuery bool) {
 	if canQuery {
 		var module bool
 		module, err = p.watcher.InspectSettings(ctx, conn,
-			"at its next hand-over: cairn shard transfer SHARD --to NODE")
+			"at its next hand-over: cairn shard transfer "+p.local.Name())
 		if err == nil {
 			p.term.HasModule.Store(module)
 		}
 		if err == nil && !paused {
 			err = p.repairSlots(ctx, conn)
+		}
+		if !paused && !conn.IsClosed() {
+			err = errors.Join(err, p.local.Dialer().RepairAgentRole(ctx, conn))
 		}
 	}
 	if !paused && p.local.Server().Running() {

@@ -71,10 +71,10 @@ func (p *Task) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	if len(lost) > 0 {
-		p.local.Warnings().Setf(local.TopicSlots,
+		p.local.Warnings().SetTemporarily(local.TopicSlots, fmt.Sprintf(
 			"the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: "+
 				"a standby is cloned again, other consumers must resynchronize",
-			strings.Join(lost, ", "))
+			strings.Join(lost, ", ")))
 	} else if len(missing) == 0 && !p.lacksSlots.Load() {
 		return nil
 	}
@@ -100,6 +100,6 @@ func (p *Promoter) inheritSlots(timeline shard.Epoch) {
 	text := fmt.Sprintf("logical slot %s was lost in the change to timeline %d: a new slot would skip changes, "+
 		"so hand over to a standby that reports the slot, or resynchronize its consumer",
 		strings.Join(lost, ", "), timeline)
-	p.local.Warnings().Set(local.TopicSlots, text)
+	p.local.Warnings().SetTemporarily(local.TopicSlots, text)
 	p.local.ReportLoss(text)
 }

@@ -108,6 +108,9 @@ func (d *Dialer) Connect(ctx context.Context, options ...string) (*pgx.Conn, err
 			return conn, nil
 		}
 	}
+	if IsUnanswered(err) && d.Server.AgentWaitsForLock() {
+		return nil, loginTimeout{"the login waits for a lock on a system catalog: find its holder in pg_locks", err}
+	}
 	return conn, err
 }
 
@@ -162,7 +165,8 @@ func (d *Dialer) ConnectPeer(ctx context.Context, endpoint string) (*pgx.Conn, e
 			}
 		}
 		return nil, fmt.Errorf(
-			"%s rejects the password of role %s: password_file must have the same content on all nodes",
+			"%s rejects the password of role %s, or lacks that role: "+
+				"password_file must have the same content on all nodes",
 			endpoint, server.AgentRole)
 	}
 	if e, ok := errors.AsType[*net.OpError](err); ok && e.Op == "dial" { // drop pgx's long list of attempts
@@ -286,54 +290,6 @@ func (d *Dialer) writePassfileLocked(primary string) error {
 func PassfileLine(host, port, password string) string {
 	escape := strings.NewReplacer(`:`, `\:`, `\`, `\\`).Replace
 	return fmt.Sprintf("%s:%s:*:%s:%s\n", escape(host), port, server.AgentRole, escape(password))
-}
-
-// EnsureAgentRole creates the role of the agents, and gives it their password if it has none. It keeps an existing
-// password, so that one node with a wrong file does not lock out the others, unless that password comes from a backup.
-func (d *Dialer) EnsureAgentRole(ctx context.Context, conn *pgx.Conn, restored bool) error {
-	stored, found, err := agentVerifier(ctx, conn)
-	if err != nil || found && !restored && (stored != "" || d.Password() == "") {
-		return err
-	}
-	statement := "create role %s login superuser replication password %s"
-	if found {
-		statement = "alter role %s login superuser replication password %s valid until 'infinity'"
-	}
-	password := "null"
-	if d.Password() != "" {
-		verifier, err := SCRAMVerifier(d.Password()) // keeps the plain password out of the server's log
-		if err != nil {
-			return err
-		}
-		password = "'" + verifier + "'"
-	}
-	_, err = conn.Exec(ctx, fmt.Sprintf(statement, server.AgentRole, password))
-	return err
-}
-
-// agentVerifier returns the stored password of the agents' role, which may be empty.
-func agentVerifier(ctx context.Context, conn *pgx.Conn) (verifier string, found bool, err error) {
-	const sql = "select coalesce(min(rolpassword), ''), count(*) > 0 from pg_authid where rolname = $1"
-	err = conn.QueryRow(ctx, sql, server.AgentRole).Scan(&verifier, &found)
-	return verifier, found, err
-}
-
-// CheckPassword returns an error unless the agents' role on the local server has this agent's password. If the server
-// does not answer, the error is shard.ErrBusy.
-func (d *Dialer) CheckPassword(ctx context.Context) error {
-	conn, err := d.Connect(ctx)
-	var verifier string
-	if err == nil {
-		verifier, _, err = agentVerifier(ctx, conn)
-	}
-	if err := CloseIfOpen(conn, err); err != nil {
-		return fmt.Errorf("%w: %w", shard.ErrBusy, err)
-	}
-	if !MatchesVerifier(d.Password(), verifier) {
-		return fmt.Errorf("the role %s lacks the password in %s: set it on the primary first",
-			server.AgentRole, d.Cfg.PasswordFile)
-	}
-	return nil
 }
 
 // LoginAsClient logs in without sessionSettings, which would hide a setting that keeps clients out.

@@ -46,8 +46,8 @@ type Account struct {
 
 // pendingLogins are the logins with one connection string that are in progress.
 type pendingLogins struct {
-	slots   *semaphore.Weighted
-	dialing atomic.Int32 // how many of them have no connection yet
+	slots     *semaphore.Weighted
+	connected atomic.Int32 // how many of them have reached the server
 }
 
 // Login opens a session on a server of any supported version.
@@ -96,12 +96,18 @@ func (a *Account) loginOnce(ctx context.Context, conninfo string) (*pgx.Conn, er
 	if err := a.resolve(ctx, &cfg.Config); err != nil {
 		return nil, err
 	}
+	if err := ctx.Err(); err != nil {
+		return nil, loginTimeout{"the time was over before the login could start", err}
+	}
 	entry, _ := a.logins.LoadOrStore(conninfo, &pendingLogins{slots: semaphore.NewWeighted(maxPendingLogins)})
 	pending, dial := entry.(*pendingLogins), cfg.DialFunc
+	var hasConnected atomic.Bool // pgx dials again if the server refuses TLS, and to cancel a query
 	cfg.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
-		pending.dialing.Add(1)
-		defer pending.dialing.Add(-1)
-		return dial(ctx, network, address)
+		conn, err := dial(ctx, network, address)
+		if err == nil && !hasConnected.Swap(true) {
+			pending.connected.Add(1)
+		}
+		return conn, err
 	}
 	if err := pending.slots.Acquire(ctx, 1); err != nil {
 		return nil, pending.explain(cfg.Host, err)
@@ -114,6 +120,9 @@ func (a *Account) loginOnce(ctx context.Context, conninfo string) (*pgx.Conn, er
 	go func() {
 		defer pending.slots.Release(1)
 		conn, err := pgx.ConnectConfig(context.WithoutCancel(ctx), cfg)
+		if hasConnected.Load() {
+			pending.connected.Add(-1)
+		}
 		select {
 		case done <- result{conn, err}:
 		case <-ctx.Done():
@@ -142,26 +151,31 @@ func (a *Account) resolve(ctx context.Context, cfg *pgconn.Config) error {
 	return nil
 }
 
-// explain returns the error of a login whose context has ended.
+// explain returns the error of a login whose context has ended. It reports how far the logins have got, but not why
+// they wait, which a client cannot see.
 func (p *pendingLogins) explain(host string, cause error) error {
-	if p.dialing.Load() > 0 && !filepath.IsAbs(host) {
-		return &net.OpError{Op: "dial", Net: "tcp", Err: fmt.Errorf("%s does not answer (%w)", host, cause)}
+	if p.connected.Load() > 0 {
+		return loginTimeout{"the server has accepted the connection, but does not answer the login", cause}
 	}
-	return loginTimeout{cause}
+	if filepath.IsAbs(host) {
+		return loginTimeout{"the server does not accept the connection to its Unix socket", cause}
+	}
+	return &net.OpError{Op: "dial", Net: "tcp", Err: fmt.Errorf("%s does not answer (%w)", host, cause)}
 }
 
-// IsUnanswered reports whether a login has reached a server that has neither accepted nor refused it in time.
+// IsUnanswered reports whether a login has timed out, although the server is not known to be unreachable.
 func IsUnanswered(err error) bool {
 	_, ok := errors.AsType[loginTimeout](err)
 	return ok
 }
 
 // loginTimeout is the error of a login that the server has neither accepted nor refused.
-type loginTimeout struct{ cause error }
-
-func (loginTimeout) Error() string {
-	return "a login gets no answer: look for a lock on a system catalog"
+type loginTimeout struct {
+	text  string
+	cause error
 }
+
+func (e loginTimeout) Error() string { return e.text }
 
 func (e loginTimeout) Unwrap() error { return e.cause }
 

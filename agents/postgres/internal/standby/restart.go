@@ -28,17 +28,16 @@ type restartFacts struct {
 }
 
 // when completes the warning "applied when the server restarts".
-func (f restartFacts) when() string {
+func (f restartFacts) when(shardName string) string {
 	switch {
 	case f.shardPaused:
-		return "after cairn shard resume"
+		return "after cairn shard resume " + shardName
 	case f.justAdopted:
-		return "after the first hand-over: cairn shard transfer SHARD --to NODE"
+		return "after the first hand-over: cairn shard transfer " + shardName
 	case f.replayPaused:
 		return "after you have resumed its replay"
 	case !f.useful:
-		return "after the primary has the lower value: " +
-			"set it on all nodes, and run cairn shard transfer SHARD --to NODE"
+		return "after the primary has the lower value: set it on all nodes, and run cairn shard transfer " + shardName
 	}
 	return "as soon as all other standbys stream"
 }
@@ -93,7 +92,7 @@ func (s *task) upkeep(task context.Context) error {
 		shardPaused:  st.Paused,
 		replayPaused: paused,
 	}
-	if _, err := s.watcher.InspectSettings(ctx, own, facts.when()); err != nil {
+	if _, err := s.watcher.InspectSettings(ctx, own, facts.when(s.local.Name())); err != nil {
 		return err
 	}
 	leader, err := s.leader.Session.Get(ctx)
@@ -228,7 +227,8 @@ func (s *task) compareWithPrimary(ctx context.Context, own, leader *pgx.Conn) er
 	}
 	for _, name := range missing {
 		losses = append(losses, fmt.Sprintf("the physical slot %s would not survive a failover to this standby: "+
-			"run select pg_create_physical_replication_slot('%[1]s', true) here too, or drop the slot", name))
+			"drop the slot, or run this on the standby's machine: "+
+			`cairn-postgres psql -c "select pg_create_physical_replication_slot('%[1]s', true)"`, name))
 	}
 	// The slots and settings of a foreign or newly adopted primary may be those of its former replication.
 	if s.copy.Mode.Upstream != "" || s.local.State().Adopted == s.copy.Epoch {

@@ -82,7 +82,8 @@ func (s *task) reportSlots(plan slots.Plan) {
 	orphaned := ""
 	if len(plan.Orphaned) > 0 {
 		orphaned = fmt.Sprintf("the primary lacks logical slot %s, or has created it anew, and this standby still "+
-			"has it: run cairn shard transfer %s to this node, or drop the slot here, because it holds back vacuum",
+			"has it: run cairn shard transfer %s with --to and this node, or drop the slot here, "+
+			"because it holds back vacuum",
 			strings.Join(plan.Orphaned, ", "), s.local.Name())
 	}
 	s.local.Warnings().Clear(local.TopicSlots)
@@ -104,8 +105,8 @@ func reportMissing(in *local.Instance, names []string) {
 	}
 	in.Warnings().Setf(local.TopicMissingSlots,
 		"logical slot %s is not on this standby yet, and would not survive a failover to it: the standby restarts to "+
-			"get it when all others stream; to hand over without it, drop it or run cairn shard transfer --force",
-		strings.Join(names, ", "))
+			"get it when all others stream; to hand over without it, drop it or run cairn shard transfer %s --force",
+		strings.Join(names, ", "), in.Name())
 }
 
 // CheckSlots compares the logical slots now, because one may have been created since the last upkeep. If the primary
