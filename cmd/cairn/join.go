@@ -58,7 +58,7 @@ again from the others. The other machines must have a quorum.`,
 	}
 	flags := addMachineFlags(c)
 	lost := c.Flags().String("replace-lost", "",
-		"retire the lost machine that had this address; as --replace-lost=`NODE`, also a lost one at another address")
+		"retire the lost machine that had this address; as --replace-lost=`NAME`, also a lost one at another address")
 	c.Flags().Lookup("replace-lost").NoOptDefVal = lostAtThisAddress
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if err := membership.CheckAddress(args[0]); err != nil {

@@ -115,7 +115,8 @@ func (s *databaseSetup) chooseDeclaration(present string, isNew bool) (string, e
 		return present, nil
 	}
 	if !isNew {
-		return present, nil
+		return "", cli.UsageErrorf("the database exists, and %s declares other copies than the flags: "+
+			"omit the flags, or change its policy and run cairn apply", setup.DeclarationFile)
 	}
 	if unedited, err := s.firstDeclaration(declared); err != nil || present != unedited {
 		return "", cmp.Or(err, cli.UsageErrorf("%s declares other copies than the flags, and was edited or written "+

@@ -65,7 +65,7 @@ func TestRepeatedSetupSettlesTheLayout(t *testing.T) {
 		{"no flags", one, declaration.Layout{}, "", false, "1+0, file 1+0"},
 		{"edited, and the same flags", one, one, "# mine\n", false, "1+0, file 1+0"},
 		{"edited, and other flags", three, one, "# mine\n", false, "change its policy, or remove the file"},
-		{"the group exists", one, three, "", true, "3+0, file 1+0"},
+		{"the group exists", one, three, "", true, "change its policy and run cairn apply"},
 	} {
 		agent := &installed.Agent{Profile: profile.Profile{Name: "kv", Group: "kv"}}
 		s := &databaseSetup{installer: &installer{machine: &setup.Machine{Agent: agent}}}
