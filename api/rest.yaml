@@ -82,3 +82,5 @@ http:
 
     - {selector: cairn.recovery.v1.Recovery.Survey, post: /api/v1/recovery/survey, body: "*"}
     - {selector: cairn.recovery.v1.Recovery.Snapshot, post: /api/v1/recovery/snapshot, body: "*"}
+    - {selector: cairn.recovery.v1.Recovery.SaveCluster, post: /api/v1/recovery/save-cluster, body: "*"}
+    - {selector: cairn.recovery.v1.Recovery.Rediscover, post: "/api/v1/shard-groups/{group}/rediscover", body: "*"}

@@ -148,8 +148,14 @@ func (n *Node) addServingParts(m *member) (err error) {
 		MaxBytes: plannerPassesBytes,
 		Logger:   log,
 	})
-	shardsConfig := shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Hosts: n.hosts, Logger: log}
-	m.shards, err = shards.New(shardsConfig, m.store, m.router, n.registry)
+	m.shards, err = shards.New(shards.Config{
+		Node:      self,
+		ClusterID: n.disk.Identity().ClusterId,
+		Groups:    n.cfg.Shards,
+		Events:    m.events,
+		Hosts:     n.hosts,
+		Logger:    log,
+	}, m.store, m.router, n.registry)
 	if err != nil {
 		return err
 	}
@@ -219,6 +225,7 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		OnPolicies: func(records []*metapb.PolicyRecord) {
 			m.shards.SetPolicies(records)
 			m.ranges.SetPolicies(records)
+			m.maintenance.Schedule.SetPolicies(records)
 		},
 	}, m.store, m.router, m.members, m.shards)
 	m.delivery = n.newDelivery(m)
@@ -255,6 +262,8 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		Quota:      n.cfg.QuotaBytes,
 		Retention:  n.cfg.Retention,
 		OwnHistory: n.cfg.OwnHistory,
+		StoreDir:   n.cfg.StoreDir,
+		SealKey:    n.creds.SealKey,
 		Version:    n.cfg.Version,
 		UnixMicros: micros,
 		Logger:     log,
@@ -346,6 +355,7 @@ func (n *Node) startMember(m *member) error {
 		Bundle:      n.bundleFiles(m),
 		Warnings: []func() []*clusterpb.Warning{
 			m.maintenance.Divergences.Warnings,
+			m.maintenance.Schedule.Warnings,
 			m.space.Warnings,
 			n.creds.Warnings,
 			symptoms.warnings,

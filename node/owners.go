@@ -105,6 +105,12 @@ func (n *Node) ensureGroup(ctx context.Context, g *shards.Group, awaitFounders b
 	if awaitFounders && active < n.cfg.BootstrapExpect { // a node that comes later gets its replicas one by one
 		return fmt.Errorf("shard group %s waits for the first %d nodes", g.Name, n.cfg.BootstrapExpect)
 	}
+	if rec.Rediscovery != nil && rec.ShardGroup.Dataless { // there are no copies to wait for
+		if _, err := m.ranges.Keyspaces().Rediscover(ctx, &clusterpb.RediscoverRequest{Group: g.Name}); err != nil {
+			return err
+		}
+		return n.ensureGroup(ctx, g, awaitFounders)
+	}
 	_, err = m.ranges.Keyspaces().Create(ctx, &clusterpb.CreateKeyspaceRequest{
 		Name: g.Name,
 		ShardGroup: &metapb.ShardGroup{

@@ -284,6 +284,13 @@ func (n *Node) readMetrics() *server.MetricsSnapshot {
 	out.Failed, out.Pending = proposals.Failed, proposals.Pending
 	leases := m.leases.Counts()
 	out.ClientLeases, out.LeasesExpired, out.LeasesRenewed = leases.Leases, leases.Expired, leases.Renewed
+	snapshots := m.maintenance.Schedule.State()
+	out.Snapshots = server.ScheduledSnapshots{
+		Active:   snapshots.Active,
+		Overdue:  snapshots.Overdue,
+		Newest:   snapshots.Newest,
+		Failures: snapshots.Failures,
+	}
 	out.DivergedReplicas = len(m.maintenance.Divergences.Warnings())
 	out.ReplicasCompared, out.DamagedConnections = m.maintenance.Scrubber.Compared(), n.creds.DamagedConnections()
 	out.HeartbeatsAnswered, out.HeartbeatsMissed = m.members.Beats()

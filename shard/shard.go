@@ -203,6 +203,9 @@ type Status struct {
 	Election   Election       // databases that elect their own leaders
 	Upstream   UpstreamStatus // primaries that Cairn does not manage
 
+	// Accepted is the highest epoch that the copy has accepted. After the loss of all of Cairn's stores, it tells Cairn
+	// which copies are current, and which epochs have been used.
+	Accepted Epoch
 	// Span is Keys.Span, or that of the Part from which Cut has created the copy. Only a Splitter sets it.
 	Span Span
 	// Archive is set if the copy archives its log, or has a repository for backups (see Archiver). Cairn keeps the

@@ -25,12 +25,15 @@ const (
 )
 
 type AttachRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Session       uint64                 `protobuf:"varint,2,opt,name=session,proto3" json:"session,omitempty"` // grows with each call
-	Group         string                 `protobuf:"bytes,3,opt,name=group,proto3" json:"group,omitempty"`
-	Versions      []uint32               `protobuf:"varint,4,rep,packed,name=versions,proto3" json:"versions,omitempty"` // of the protocol, that the node supports
-	Features      []string               `protobuf:"bytes,5,rep,name=features,proto3" json:"features,omitempty"`         // optional parts that the node supports
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	NodeId    uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Session   uint64                 `protobuf:"varint,2,opt,name=session,proto3" json:"session,omitempty"` // grows with each call
+	Group     string                 `protobuf:"bytes,3,opt,name=group,proto3" json:"group,omitempty"`
+	Versions  []uint32               `protobuf:"varint,4,rep,packed,name=versions,proto3" json:"versions,omitempty"` // of the protocol, that the node supports
+	Features  []string               `protobuf:"bytes,5,rep,name=features,proto3" json:"features,omitempty"`         // optional parts that the node supports
+	ClusterId uint64                 `protobuf:"fixed64,6,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The cluster was restored from a snapshot, so its node may take the storage over from a node of another cluster that has no session.
+	Restored      bool `protobuf:"varint,7,opt,name=restored,proto3" json:"restored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -98,6 +101,20 @@ func (x *AttachRequest) GetFeatures() []string {
 		return x.Features
 	}
 	return nil
+}
+
+func (x *AttachRequest) GetClusterId() uint64 {
+	if x != nil {
+		return x.ClusterId
+	}
+	return 0
+}
+
+func (x *AttachRequest) GetRestored() bool {
+	if x != nil {
+		return x.Restored
+	}
+	return false
 }
 
 type AttachResponse struct {
@@ -1515,6 +1532,7 @@ type CopyStatus struct {
 	FollowersOutdated bool                    `protobuf:"varint,29,opt,name=followers_outdated,json=followersOutdated,proto3" json:"followers_outdated,omitempty"`
 	Conditions        []*metapb.Condition     `protobuf:"bytes,30,rep,name=conditions,proto3" json:"conditions,omitempty"`
 	Needs             map[string]int64        `protobuf:"bytes,31,rep,name=needs,proto3" json:"needs,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // bytes by use
+	Accepted          uint64                  `protobuf:"varint,40,opt,name=accepted,proto3" json:"accepted,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1694,6 +1712,13 @@ func (x *CopyStatus) GetNeeds() map[string]int64 {
 		return x.Needs
 	}
 	return nil
+}
+
+func (x *CopyStatus) GetAccepted() uint64 {
+	if x != nil {
+		return x.Accepted
+	}
+	return 0
 }
 
 type Follower struct {
@@ -4300,13 +4325,16 @@ var File_api_agentpb_agent_proto protoreflect.FileDescriptor
 
 const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/agentpb/agent.proto\x12\x0ecairn.agent.v1\x1a\x1capi/metapb/declaration.proto\x1a\x16api/metapb/drill.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\x1a\x17api/metapb/vitals.proto\"\x90\x01\n" +
+	"\x17api/agentpb/agent.proto\x12\x0ecairn.agent.v1\x1a\x1capi/metapb/declaration.proto\x1a\x16api/metapb/drill.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\x1a\x17api/metapb/vitals.proto\"\xcb\x01\n" +
 	"\rAttachRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x03 \x01(\tR\x05group\x12\x1a\n" +
 	"\bversions\x18\x04 \x03(\rR\bversions\x12\x1a\n" +
-	"\bfeatures\x18\x05 \x03(\tR\bfeatures\"\x97\x01\n" +
+	"\bfeatures\x18\x05 \x03(\tR\bfeatures\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x06 \x01(\x06R\tclusterId\x12\x1a\n" +
+	"\brestored\x18\a \x01(\bR\brestored\"\x97\x01\n" +
 	"\x0eAttachResponse\x12\x10\n" +
 	"\x03now\x18\x01 \x01(\x04R\x03now\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12\x1a\n" +
@@ -4404,7 +4432,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xf6\x06\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\x92\a\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -4437,7 +4465,8 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
 	"conditions\x18\x1e \x03(\v2\x18.cairn.meta.v1.ConditionR\n" +
 	"conditions\x12;\n" +
-	"\x05needs\x18\x1f \x03(\v2%.cairn.agent.v1.CopyStatus.NeedsEntryR\x05needs\x1a8\n" +
+	"\x05needs\x18\x1f \x03(\v2%.cairn.agent.v1.CopyStatus.NeedsEntryR\x05needs\x12\x1a\n" +
+	"\baccepted\x18( \x01(\x04R\baccepted\x1a8\n" +
 	"\n" +
 	"NeedsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +

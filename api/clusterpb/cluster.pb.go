@@ -2154,6 +2154,7 @@ type CreateKeyspaceRequest struct {
 	Placement     *metapb.PlacementPolicy `protobuf:"bytes,4,opt,name=placement,proto3" json:"placement,omitempty"`                     // policy of the keyspace; unset: that of the cluster. A shard group is refused if the nodes cannot satisfy it
 	DryRun        bool                    `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`            // only check the request
 	Storage       string                  `protobuf:"bytes,6,opt,name=storage,proto3" json:"storage,omitempty"`                         // the name that the agents of the shard group must declare; their default applies unless shard_group has a mode
+	Rediscover    bool                    `protobuf:"varint,20,opt,name=rediscover,proto3" json:"rediscover,omitempty"`                 // the storages have copies from a lost cluster: create no shards, and wait for Recovery.Rediscover
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2228,6 +2229,13 @@ func (x *CreateKeyspaceRequest) GetStorage() string {
 		return x.Storage
 	}
 	return ""
+}
+
+func (x *CreateKeyspaceRequest) GetRediscover() bool {
+	if x != nil {
+		return x.Rediscover
+	}
+	return false
 }
 
 // ChangeShardRequest changes the given fields of cairn.meta.v1.ShardSettings.
@@ -5312,7 +5320,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06micros\x18\t \x01(\x04R\x06micros\x12\x1a\n" +
 	"\bfindings\x18\n" +
 	" \x01(\x04R\bfindings\x12\x16\n" +
-	"\x06unseen\x18\v \x01(\x04R\x06unseen\"\xf0\x01\n" +
+	"\x06unseen\x18\v \x01(\x04R\x06unseen\"\x90\x02\n" +
 	"\x15CreateKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06single\x18\x02 \x01(\bR\x06single\x12:\n" +
@@ -5320,7 +5328,10 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"shardGroup\x12<\n" +
 	"\tplacement\x18\x04 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\x12\x17\n" +
 	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12\x18\n" +
-	"\astorage\x18\x06 \x01(\tR\astorage\"\xd1\x01\n" +
+	"\astorage\x18\x06 \x01(\tR\astorage\x12\x1e\n" +
+	"\n" +
+	"rediscover\x18\x14 \x01(\bR\n" +
+	"rediscover\"\xd1\x01\n" +
 	"\x12ChangeShardRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x1b\n" +

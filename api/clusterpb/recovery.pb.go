@@ -25,6 +25,376 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type SaveClusterRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Recipients    []string               `protobuf:"bytes,1,rep,name=recipients,proto3" json:"recipients,omitempty"` // public keys of age, at least one
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SaveClusterRequest) Reset() {
+	*x = SaveClusterRequest{}
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SaveClusterRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SaveClusterRequest) ProtoMessage() {}
+
+func (x *SaveClusterRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SaveClusterRequest.ProtoReflect.Descriptor instead.
+func (*SaveClusterRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *SaveClusterRequest) GetRecipients() []string {
+	if x != nil {
+		return x.Recipients
+	}
+	return nil
+}
+
+type SaveClusterResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Chunk         []byte                 `protobuf:"bytes,1,opt,name=chunk,proto3" json:"chunk,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SaveClusterResponse) Reset() {
+	*x = SaveClusterResponse{}
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SaveClusterResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SaveClusterResponse) ProtoMessage() {}
+
+func (x *SaveClusterResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SaveClusterResponse.ProtoReflect.Descriptor instead.
+func (*SaveClusterResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *SaveClusterResponse) GetChunk() []byte {
+	if x != nil {
+		return x.Chunk
+	}
+	return nil
+}
+
+type RediscoverRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Without       []string               `protobuf:"bytes,2,rep,name=without,proto3" json:"without,omitempty"`                          // names of machines that will not return
+	AcceptLoss    bool                   `protobuf:"varint,3,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"` // continue although too few copies of a shard were found
+	DryRun        bool                   `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RediscoverRequest) Reset() {
+	*x = RediscoverRequest{}
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RediscoverRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RediscoverRequest) ProtoMessage() {}
+
+func (x *RediscoverRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RediscoverRequest.ProtoReflect.Descriptor instead.
+func (*RediscoverRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *RediscoverRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *RediscoverRequest) GetWithout() []string {
+	if x != nil {
+		return x.Without
+	}
+	return nil
+}
+
+func (x *RediscoverRequest) GetAcceptLoss() bool {
+	if x != nil {
+		return x.AcceptLoss
+	}
+	return false
+}
+
+func (x *RediscoverRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type RediscoverResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shards        []*FoundShard          `protobuf:"bytes,1,rep,name=shards,proto3" json:"shards,omitempty"`       // ordered by key; empty if the call has completed an earlier one
+	Outdated      []*FoundCopy           `protobuf:"bytes,2,rep,name=outdated,proto3" json:"outdated,omitempty"`   // copies of shards that have been split or merged; they are set aside
+	Obstacles     []string               `protobuf:"bytes,3,rep,name=obstacles,proto3" json:"obstacles,omitempty"` // only in a dry run: why the request would be refused, and what to do
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RediscoverResponse) Reset() {
+	*x = RediscoverResponse{}
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RediscoverResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RediscoverResponse) ProtoMessage() {}
+
+func (x *RediscoverResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RediscoverResponse.ProtoReflect.Descriptor instead.
+func (*RediscoverResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *RediscoverResponse) GetShards() []*FoundShard {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+func (x *RediscoverResponse) GetOutdated() []*FoundCopy {
+	if x != nil {
+		return x.Outdated
+	}
+	return nil
+}
+
+func (x *RediscoverResponse) GetObstacles() []string {
+	if x != nil {
+		return x.Obstacles
+	}
+	return nil
+}
+
+// FoundShard is a shard with which a restored group continues.
+type FoundShard struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         *metapb.RestoredShard  `protobuf:"bytes,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Copies        []*FoundCopy           `protobuf:"bytes,2,rep,name=copies,proto3" json:"copies,omitempty"`
+	Doubt         string                 `protobuf:"bytes,3,opt,name=doubt,proto3" json:"doubt,omitempty"` // why its copies may lack acknowledged writes; empty: they are enough
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FoundShard) Reset() {
+	*x = FoundShard{}
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FoundShard) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FoundShard) ProtoMessage() {}
+
+func (x *FoundShard) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FoundShard.ProtoReflect.Descriptor instead.
+func (*FoundShard) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *FoundShard) GetShard() *metapb.RestoredShard {
+	if x != nil {
+		return x.Shard
+	}
+	return nil
+}
+
+func (x *FoundShard) GetCopies() []*FoundCopy {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
+}
+
+func (x *FoundShard) GetDoubt() string {
+	if x != nil {
+		return x.Doubt
+	}
+	return ""
+}
+
+// FoundCopy is a copy in the storage of a node.
+type FoundCopy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Start         []byte                 `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"` // only in a partitioned group, like end
+	End           []byte                 `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
+	Whole         bool                   `protobuf:"varint,5,opt,name=whole,proto3" json:"whole,omitempty"`
+	Position      *metapb.ShardPosition  `protobuf:"bytes,6,opt,name=position,proto3" json:"position,omitempty"`  // zero if the storage does not know it while its server is stopped
+	Accepted      uint64                 `protobuf:"varint,7,opt,name=accepted,proto3" json:"accepted,omitempty"` // see shard.Status.Accepted
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FoundCopy) Reset() {
+	*x = FoundCopy{}
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FoundCopy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FoundCopy) ProtoMessage() {}
+
+func (x *FoundCopy) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FoundCopy.ProtoReflect.Descriptor instead.
+func (*FoundCopy) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *FoundCopy) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *FoundCopy) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *FoundCopy) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *FoundCopy) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *FoundCopy) GetWhole() bool {
+	if x != nil {
+		return x.Whole
+	}
+	return false
+}
+
+func (x *FoundCopy) GetPosition() *metapb.ShardPosition {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
+func (x *FoundCopy) GetAccepted() uint64 {
+	if x != nil {
+		return x.Accepted
+	}
+	return 0
+}
+
 type SurveyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// If set, the node relays the survey of the member at this HOST:PORT. A local admin has no certificate, and cannot get one without a quorum.
@@ -37,7 +407,7 @@ type SurveyRequest struct {
 
 func (x *SurveyRequest) Reset() {
 	*x = SurveyRequest{}
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[0]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -49,7 +419,7 @@ func (x *SurveyRequest) String() string {
 func (*SurveyRequest) ProtoMessage() {}
 
 func (x *SurveyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[0]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -62,7 +432,7 @@ func (x *SurveyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SurveyRequest.ProtoReflect.Descriptor instead.
 func (*SurveyRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{0}
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SurveyRequest) GetAddress() string {
@@ -88,7 +458,7 @@ type SurveyResponse struct {
 
 func (x *SurveyResponse) Reset() {
 	*x = SurveyResponse{}
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[1]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -100,7 +470,7 @@ func (x *SurveyResponse) String() string {
 func (*SurveyResponse) ProtoMessage() {}
 
 func (x *SurveyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[1]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -113,7 +483,7 @@ func (x *SurveyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SurveyResponse.ProtoReflect.Descriptor instead.
 func (*SurveyResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{1}
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SurveyResponse) GetPart() *Survey {
@@ -143,7 +513,7 @@ type Survey struct {
 
 func (x *Survey) Reset() {
 	*x = Survey{}
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[2]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -155,7 +525,7 @@ func (x *Survey) String() string {
 func (*Survey) ProtoMessage() {}
 
 func (x *Survey) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[2]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -168,7 +538,7 @@ func (x *Survey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Survey.ProtoReflect.Descriptor instead.
 func (*Survey) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{2}
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Survey) GetClusterId() uint64 {
@@ -246,7 +616,7 @@ type Replica struct {
 
 func (x *Replica) Reset() {
 	*x = Replica{}
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[3]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -258,7 +628,7 @@ func (x *Replica) String() string {
 func (*Replica) ProtoMessage() {}
 
 func (x *Replica) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[3]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -271,7 +641,7 @@ func (x *Replica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replica.ProtoReflect.Descriptor instead.
 func (*Replica) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{3}
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Replica) GetDescriptor_() *metapb.RangeDescriptor {
@@ -356,7 +726,7 @@ type Copy struct {
 
 func (x *Copy) Reset() {
 	*x = Copy{}
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[4]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -368,7 +738,7 @@ func (x *Copy) String() string {
 func (*Copy) ProtoMessage() {}
 
 func (x *Copy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[4]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -381,7 +751,7 @@ func (x *Copy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copy.ProtoReflect.Descriptor instead.
 func (*Copy) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{4}
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Copy) GetWhole() bool {
@@ -418,7 +788,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[5]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -430,7 +800,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[5]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -443,7 +813,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{5}
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Candidate) GetNodeId() uint64 {
@@ -482,7 +852,7 @@ type SnapshotRequest struct {
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[6]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -494,7 +864,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[6]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -507,7 +877,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{6}
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{12}
 }
 
 type SnapshotResponse struct {
@@ -519,7 +889,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[7]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -531,7 +901,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[7]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -544,7 +914,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{7}
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SnapshotResponse) GetChunk() []byte {
@@ -567,7 +937,7 @@ type Plan struct {
 
 func (x *Plan) Reset() {
 	*x = Plan{}
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[8]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -579,7 +949,7 @@ func (x *Plan) String() string {
 func (*Plan) ProtoMessage() {}
 
 func (x *Plan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[8]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -592,7 +962,7 @@ func (x *Plan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Plan.ProtoReflect.Descriptor instead.
 func (*Plan) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{8}
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Plan) GetClusterId() uint64 {
@@ -653,7 +1023,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[9]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -665,7 +1035,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_recovery_proto_msgTypes[9]
+	mi := &file_api_clusterpb_recovery_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -678,7 +1048,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{9}
+	return file_api_clusterpb_recovery_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Step) GetNodeId() uint64 {
@@ -776,7 +1146,36 @@ var File_api_clusterpb_recovery_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\n" +
-	"\x1capi/clusterpb/recovery.proto\x12\x11cairn.recovery.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x15api/metapb/meta.proto\";\n" +
+	"\x1capi/clusterpb/recovery.proto\x12\x11cairn.recovery.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x15api/metapb/meta.proto\"4\n" +
+	"\x12SaveClusterRequest\x12\x1e\n" +
+	"\n" +
+	"recipients\x18\x01 \x03(\tR\n" +
+	"recipients\"+\n" +
+	"\x13SaveClusterResponse\x12\x14\n" +
+	"\x05chunk\x18\x01 \x01(\fR\x05chunk\"}\n" +
+	"\x11RediscoverRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n" +
+	"\awithout\x18\x02 \x03(\tR\awithout\x12\x1f\n" +
+	"\vaccept_loss\x18\x03 \x01(\bR\n" +
+	"acceptLoss\x12\x17\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xa3\x01\n" +
+	"\x12RediscoverResponse\x125\n" +
+	"\x06shards\x18\x01 \x03(\v2\x1d.cairn.recovery.v1.FoundShardR\x06shards\x128\n" +
+	"\boutdated\x18\x02 \x03(\v2\x1c.cairn.recovery.v1.FoundCopyR\boutdated\x12\x1c\n" +
+	"\tobstacles\x18\x03 \x03(\tR\tobstacles\"\x8c\x01\n" +
+	"\n" +
+	"FoundShard\x122\n" +
+	"\x05shard\x18\x01 \x01(\v2\x1c.cairn.meta.v1.RestoredShardR\x05shard\x124\n" +
+	"\x06copies\x18\x02 \x03(\v2\x1c.cairn.recovery.v1.FoundCopyR\x06copies\x12\x14\n" +
+	"\x05doubt\x18\x03 \x01(\tR\x05doubt\"\xce\x01\n" +
+	"\tFoundCopy\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x14\n" +
+	"\x05start\x18\x03 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x04 \x01(\fR\x03end\x12\x14\n" +
+	"\x05whole\x18\x05 \x01(\bR\x05whole\x128\n" +
+	"\bposition\x18\x06 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x1a\n" +
+	"\baccepted\x18\a \x01(\x04R\baccepted\";\n" +
 	"\rSurveyRequest\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x10\n" +
 	"\x03via\x18\x02 \x01(\tR\x03via\"?\n" +
@@ -849,10 +1248,13 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\bancestor\x18\f \x01(\rH\x00R\bancestor\x88\x01\x01\x12\x1f\n" +
 	"\vmerged_into\x18\r \x01(\x04R\n" +
 	"mergedIntoB\v\n" +
-	"\t_ancestor2\xc0\x01\n" +
+	"\t_ancestor2\x89\x03\n" +
 	"\bRecovery\x12V\n" +
 	"\x06Survey\x12 .cairn.recovery.v1.SurveyRequest\x1a!.cairn.recovery.v1.SurveyResponse\"\x05\u0083\x1c\x01\a0\x01\x12\\\n" +
-	"\bSnapshot\x12\".cairn.recovery.v1.SnapshotRequest\x1a#.cairn.recovery.v1.SnapshotResponse\"\x05\u0083\x1c\x01\a0\x01B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
+	"\bSnapshot\x12\".cairn.recovery.v1.SnapshotRequest\x1a#.cairn.recovery.v1.SnapshotResponse\"\x05\u0083\x1c\x01\a0\x01\x12e\n" +
+	"\vSaveCluster\x12%.cairn.recovery.v1.SaveClusterRequest\x1a&.cairn.recovery.v1.SaveClusterResponse\"\x05\u0083\x1c\x01\a0\x01\x12`\n" +
+	"\n" +
+	"Rediscover\x12$.cairn.recovery.v1.RediscoverRequest\x1a%.cairn.recovery.v1.RediscoverResponse\"\x05\u0083\x1c\x01\aB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
 
 var (
 	file_api_clusterpb_recovery_proto_rawDescOnce sync.Once
@@ -866,52 +1268,68 @@ func file_api_clusterpb_recovery_proto_rawDescGZIP() []byte {
 	return file_api_clusterpb_recovery_proto_rawDescData
 }
 
-var file_api_clusterpb_recovery_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_api_clusterpb_recovery_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_api_clusterpb_recovery_proto_goTypes = []any{
-	(*SurveyRequest)(nil),          // 0: cairn.recovery.v1.SurveyRequest
-	(*SurveyResponse)(nil),         // 1: cairn.recovery.v1.SurveyResponse
-	(*Survey)(nil),                 // 2: cairn.recovery.v1.Survey
-	(*Replica)(nil),                // 3: cairn.recovery.v1.Replica
-	(*Copy)(nil),                   // 4: cairn.recovery.v1.Copy
-	(*Candidate)(nil),              // 5: cairn.recovery.v1.Candidate
-	(*SnapshotRequest)(nil),        // 6: cairn.recovery.v1.SnapshotRequest
-	(*SnapshotResponse)(nil),       // 7: cairn.recovery.v1.SnapshotResponse
-	(*Plan)(nil),                   // 8: cairn.recovery.v1.Plan
-	(*Step)(nil),                   // 9: cairn.recovery.v1.Step
-	(*metapb.NodeRecord)(nil),      // 10: cairn.meta.v1.NodeRecord
-	(*metapb.RangeDescriptor)(nil), // 11: cairn.meta.v1.RangeDescriptor
-	(*metapb.KeyspaceRecord)(nil),  // 12: cairn.meta.v1.KeyspaceRecord
-	(*metapb.ShardCopy)(nil),       // 13: cairn.meta.v1.ShardCopy
-	(*metapb.ShardPosition)(nil),   // 14: cairn.meta.v1.ShardPosition
-	(metapb.ReplicaKind)(0),        // 15: cairn.meta.v1.ReplicaKind
+	(*SaveClusterRequest)(nil),     // 0: cairn.recovery.v1.SaveClusterRequest
+	(*SaveClusterResponse)(nil),    // 1: cairn.recovery.v1.SaveClusterResponse
+	(*RediscoverRequest)(nil),      // 2: cairn.recovery.v1.RediscoverRequest
+	(*RediscoverResponse)(nil),     // 3: cairn.recovery.v1.RediscoverResponse
+	(*FoundShard)(nil),             // 4: cairn.recovery.v1.FoundShard
+	(*FoundCopy)(nil),              // 5: cairn.recovery.v1.FoundCopy
+	(*SurveyRequest)(nil),          // 6: cairn.recovery.v1.SurveyRequest
+	(*SurveyResponse)(nil),         // 7: cairn.recovery.v1.SurveyResponse
+	(*Survey)(nil),                 // 8: cairn.recovery.v1.Survey
+	(*Replica)(nil),                // 9: cairn.recovery.v1.Replica
+	(*Copy)(nil),                   // 10: cairn.recovery.v1.Copy
+	(*Candidate)(nil),              // 11: cairn.recovery.v1.Candidate
+	(*SnapshotRequest)(nil),        // 12: cairn.recovery.v1.SnapshotRequest
+	(*SnapshotResponse)(nil),       // 13: cairn.recovery.v1.SnapshotResponse
+	(*Plan)(nil),                   // 14: cairn.recovery.v1.Plan
+	(*Step)(nil),                   // 15: cairn.recovery.v1.Step
+	(*metapb.RestoredShard)(nil),   // 16: cairn.meta.v1.RestoredShard
+	(*metapb.ShardPosition)(nil),   // 17: cairn.meta.v1.ShardPosition
+	(*metapb.NodeRecord)(nil),      // 18: cairn.meta.v1.NodeRecord
+	(*metapb.RangeDescriptor)(nil), // 19: cairn.meta.v1.RangeDescriptor
+	(*metapb.KeyspaceRecord)(nil),  // 20: cairn.meta.v1.KeyspaceRecord
+	(*metapb.ShardCopy)(nil),       // 21: cairn.meta.v1.ShardCopy
+	(metapb.ReplicaKind)(0),        // 22: cairn.meta.v1.ReplicaKind
 }
 var file_api_clusterpb_recovery_proto_depIdxs = []int32{
-	2,  // 0: cairn.recovery.v1.SurveyResponse.part:type_name -> cairn.recovery.v1.Survey
-	10, // 1: cairn.recovery.v1.Survey.nodes:type_name -> cairn.meta.v1.NodeRecord
-	3,  // 2: cairn.recovery.v1.Survey.replicas:type_name -> cairn.recovery.v1.Replica
-	11, // 3: cairn.recovery.v1.Survey.indexed:type_name -> cairn.meta.v1.RangeDescriptor
-	12, // 4: cairn.recovery.v1.Survey.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
-	13, // 5: cairn.recovery.v1.Survey.copies:type_name -> cairn.meta.v1.ShardCopy
-	11, // 6: cairn.recovery.v1.Replica.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	4,  // 7: cairn.recovery.v1.Replica.copy:type_name -> cairn.recovery.v1.Copy
-	14, // 8: cairn.recovery.v1.Copy.position:type_name -> cairn.meta.v1.ShardPosition
-	14, // 9: cairn.recovery.v1.Copy.heard:type_name -> cairn.meta.v1.ShardPosition
-	15, // 10: cairn.recovery.v1.Candidate.kind:type_name -> cairn.meta.v1.ReplicaKind
-	4,  // 11: cairn.recovery.v1.Candidate.copy:type_name -> cairn.recovery.v1.Copy
-	9,  // 12: cairn.recovery.v1.Plan.steps:type_name -> cairn.recovery.v1.Step
-	11, // 13: cairn.recovery.v1.Step.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	3,  // 14: cairn.recovery.v1.Step.source:type_name -> cairn.recovery.v1.Replica
-	5,  // 15: cairn.recovery.v1.Step.candidates:type_name -> cairn.recovery.v1.Candidate
-	14, // 16: cairn.recovery.v1.Step.reached:type_name -> cairn.meta.v1.ShardPosition
-	0,  // 17: cairn.recovery.v1.Recovery.Survey:input_type -> cairn.recovery.v1.SurveyRequest
-	6,  // 18: cairn.recovery.v1.Recovery.Snapshot:input_type -> cairn.recovery.v1.SnapshotRequest
-	1,  // 19: cairn.recovery.v1.Recovery.Survey:output_type -> cairn.recovery.v1.SurveyResponse
-	7,  // 20: cairn.recovery.v1.Recovery.Snapshot:output_type -> cairn.recovery.v1.SnapshotResponse
-	19, // [19:21] is the sub-list for method output_type
-	17, // [17:19] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	4,  // 0: cairn.recovery.v1.RediscoverResponse.shards:type_name -> cairn.recovery.v1.FoundShard
+	5,  // 1: cairn.recovery.v1.RediscoverResponse.outdated:type_name -> cairn.recovery.v1.FoundCopy
+	16, // 2: cairn.recovery.v1.FoundShard.shard:type_name -> cairn.meta.v1.RestoredShard
+	5,  // 3: cairn.recovery.v1.FoundShard.copies:type_name -> cairn.recovery.v1.FoundCopy
+	17, // 4: cairn.recovery.v1.FoundCopy.position:type_name -> cairn.meta.v1.ShardPosition
+	8,  // 5: cairn.recovery.v1.SurveyResponse.part:type_name -> cairn.recovery.v1.Survey
+	18, // 6: cairn.recovery.v1.Survey.nodes:type_name -> cairn.meta.v1.NodeRecord
+	9,  // 7: cairn.recovery.v1.Survey.replicas:type_name -> cairn.recovery.v1.Replica
+	19, // 8: cairn.recovery.v1.Survey.indexed:type_name -> cairn.meta.v1.RangeDescriptor
+	20, // 9: cairn.recovery.v1.Survey.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
+	21, // 10: cairn.recovery.v1.Survey.copies:type_name -> cairn.meta.v1.ShardCopy
+	19, // 11: cairn.recovery.v1.Replica.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	10, // 12: cairn.recovery.v1.Replica.copy:type_name -> cairn.recovery.v1.Copy
+	17, // 13: cairn.recovery.v1.Copy.position:type_name -> cairn.meta.v1.ShardPosition
+	17, // 14: cairn.recovery.v1.Copy.heard:type_name -> cairn.meta.v1.ShardPosition
+	22, // 15: cairn.recovery.v1.Candidate.kind:type_name -> cairn.meta.v1.ReplicaKind
+	10, // 16: cairn.recovery.v1.Candidate.copy:type_name -> cairn.recovery.v1.Copy
+	15, // 17: cairn.recovery.v1.Plan.steps:type_name -> cairn.recovery.v1.Step
+	19, // 18: cairn.recovery.v1.Step.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	9,  // 19: cairn.recovery.v1.Step.source:type_name -> cairn.recovery.v1.Replica
+	11, // 20: cairn.recovery.v1.Step.candidates:type_name -> cairn.recovery.v1.Candidate
+	17, // 21: cairn.recovery.v1.Step.reached:type_name -> cairn.meta.v1.ShardPosition
+	6,  // 22: cairn.recovery.v1.Recovery.Survey:input_type -> cairn.recovery.v1.SurveyRequest
+	12, // 23: cairn.recovery.v1.Recovery.Snapshot:input_type -> cairn.recovery.v1.SnapshotRequest
+	0,  // 24: cairn.recovery.v1.Recovery.SaveCluster:input_type -> cairn.recovery.v1.SaveClusterRequest
+	2,  // 25: cairn.recovery.v1.Recovery.Rediscover:input_type -> cairn.recovery.v1.RediscoverRequest
+	7,  // 26: cairn.recovery.v1.Recovery.Survey:output_type -> cairn.recovery.v1.SurveyResponse
+	13, // 27: cairn.recovery.v1.Recovery.Snapshot:output_type -> cairn.recovery.v1.SnapshotResponse
+	1,  // 28: cairn.recovery.v1.Recovery.SaveCluster:output_type -> cairn.recovery.v1.SaveClusterResponse
+	3,  // 29: cairn.recovery.v1.Recovery.Rediscover:output_type -> cairn.recovery.v1.RediscoverResponse
+	26, // [26:30] is the sub-list for method output_type
+	22, // [22:26] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_recovery_proto_init() }
@@ -920,14 +1338,14 @@ func file_api_clusterpb_recovery_proto_init() {
 		return
 	}
 	file_api_clusterpb_permission_proto_init()
-	file_api_clusterpb_recovery_proto_msgTypes[9].OneofWrappers = []any{}
+	file_api_clusterpb_recovery_proto_msgTypes[15].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_recovery_proto_rawDesc), len(file_api_clusterpb_recovery_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

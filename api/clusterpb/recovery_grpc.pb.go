@@ -22,20 +22,26 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Recovery_Survey_FullMethodName   = "/cairn.recovery.v1.Recovery/Survey"
-	Recovery_Snapshot_FullMethodName = "/cairn.recovery.v1.Recovery/Snapshot"
+	Recovery_Survey_FullMethodName      = "/cairn.recovery.v1.Recovery/Survey"
+	Recovery_Snapshot_FullMethodName    = "/cairn.recovery.v1.Recovery/Snapshot"
+	Recovery_SaveCluster_FullMethodName = "/cairn.recovery.v1.Recovery/SaveCluster"
+	Recovery_Rediscover_FullMethodName  = "/cairn.recovery.v1.Recovery/Rediscover"
 )
 
 // RecoveryClient is the client API for Recovery service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Recovery reads only the stores of single nodes, so it works without a quorum.
+// Recovery prepares for the loss of stores, and recovers from it. Survey and Snapshot read only the stores of single nodes, so they work without a quorum.
 type RecoveryClient interface {
 	// Survey lists the replicas in the store.
 	Survey(ctx context.Context, in *SurveyRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SurveyResponse], error)
 	// Snapshot streams a snapshot file of the client data in the store. It may lack the newest writes.
 	Snapshot(ctx context.Context, in *SnapshotRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SnapshotResponse], error)
+	// SaveCluster streams a complete snapshot of the cluster, encrypted with age. It includes the secrets and the keys of the CAs.
+	SaveCluster(ctx context.Context, in *SaveClusterRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SaveClusterResponse], error)
+	// Rediscover creates the shards of a restored group on the nodes whose storages have copies of them. A repeated call completes an interrupted one.
+	Rediscover(ctx context.Context, in *RediscoverRequest, opts ...grpc.CallOption) (*RediscoverResponse, error)
 }
 
 type recoveryClient struct {
@@ -84,16 +90,49 @@ func (c *recoveryClient) Snapshot(ctx context.Context, in *SnapshotRequest, opts
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Recovery_SnapshotClient = grpc.ServerStreamingClient[SnapshotResponse]
 
+func (c *recoveryClient) SaveCluster(ctx context.Context, in *SaveClusterRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SaveClusterResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Recovery_ServiceDesc.Streams[2], Recovery_SaveCluster_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[SaveClusterRequest, SaveClusterResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Recovery_SaveClusterClient = grpc.ServerStreamingClient[SaveClusterResponse]
+
+func (c *recoveryClient) Rediscover(ctx context.Context, in *RediscoverRequest, opts ...grpc.CallOption) (*RediscoverResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RediscoverResponse)
+	err := c.cc.Invoke(ctx, Recovery_Rediscover_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // RecoveryServer is the server API for Recovery service.
 // All implementations must embed UnimplementedRecoveryServer
 // for forward compatibility.
 //
-// Recovery reads only the stores of single nodes, so it works without a quorum.
+// Recovery prepares for the loss of stores, and recovers from it. Survey and Snapshot read only the stores of single nodes, so they work without a quorum.
 type RecoveryServer interface {
 	// Survey lists the replicas in the store.
 	Survey(*SurveyRequest, grpc.ServerStreamingServer[SurveyResponse]) error
 	// Snapshot streams a snapshot file of the client data in the store. It may lack the newest writes.
 	Snapshot(*SnapshotRequest, grpc.ServerStreamingServer[SnapshotResponse]) error
+	// SaveCluster streams a complete snapshot of the cluster, encrypted with age. It includes the secrets and the keys of the CAs.
+	SaveCluster(*SaveClusterRequest, grpc.ServerStreamingServer[SaveClusterResponse]) error
+	// Rediscover creates the shards of a restored group on the nodes whose storages have copies of them. A repeated call completes an interrupted one.
+	Rediscover(context.Context, *RediscoverRequest) (*RediscoverResponse, error)
 	mustEmbedUnimplementedRecoveryServer()
 }
 
@@ -109,6 +148,12 @@ func (UnimplementedRecoveryServer) Survey(*SurveyRequest, grpc.ServerStreamingSe
 }
 func (UnimplementedRecoveryServer) Snapshot(*SnapshotRequest, grpc.ServerStreamingServer[SnapshotResponse]) error {
 	return status.Error(codes.Unimplemented, "method Snapshot not implemented")
+}
+func (UnimplementedRecoveryServer) SaveCluster(*SaveClusterRequest, grpc.ServerStreamingServer[SaveClusterResponse]) error {
+	return status.Error(codes.Unimplemented, "method SaveCluster not implemented")
+}
+func (UnimplementedRecoveryServer) Rediscover(context.Context, *RediscoverRequest) (*RediscoverResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Rediscover not implemented")
 }
 func (UnimplementedRecoveryServer) mustEmbedUnimplementedRecoveryServer() {}
 func (UnimplementedRecoveryServer) testEmbeddedByValue()                  {}
@@ -153,13 +198,47 @@ func _Recovery_Snapshot_Handler(srv interface{}, stream grpc.ServerStream) error
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Recovery_SnapshotServer = grpc.ServerStreamingServer[SnapshotResponse]
 
+func _Recovery_SaveCluster_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(SaveClusterRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(RecoveryServer).SaveCluster(m, &grpc.GenericServerStream[SaveClusterRequest, SaveClusterResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Recovery_SaveClusterServer = grpc.ServerStreamingServer[SaveClusterResponse]
+
+func _Recovery_Rediscover_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RediscoverRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RecoveryServer).Rediscover(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Recovery_Rediscover_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RecoveryServer).Rediscover(ctx, req.(*RediscoverRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Recovery_ServiceDesc is the grpc.ServiceDesc for Recovery service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
 var Recovery_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "cairn.recovery.v1.Recovery",
 	HandlerType: (*RecoveryServer)(nil),
-	Methods:     []grpc.MethodDesc{},
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "Rediscover",
+			Handler:    _Recovery_Rediscover_Handler,
+		},
+	},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "Survey",
@@ -169,6 +248,11 @@ var Recovery_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "Snapshot",
 			Handler:       _Recovery_Snapshot_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "SaveCluster",
+			Handler:       _Recovery_SaveCluster_Handler,
 			ServerStreams: true,
 		},
 	},

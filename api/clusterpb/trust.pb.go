@@ -26,13 +26,14 @@ const (
 
 // TrustRecord is the record in `sys` that makes a cluster secure.
 type TrustRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Authorities   []*Authority           `protobuf:"bytes,1,rep,name=authorities,proto3" json:"authorities,omitempty"`                                                                                            // oldest first; all are trusted, and the last one signs
-	SealedKeys    map[uint64][]byte      `protobuf:"bytes,2,rep,name=sealed_keys,json=sealedKeys,proto3" json:"sealed_keys,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // private key of the last authority, encrypted for each node with a replica of `sys`
-	Revoked       map[string]int64       `protobuf:"bytes,3,rep,name=revoked,proto3" json:"revoked,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`                         // serial numbers of revoked certificates, with the time of their expiry in Unix microseconds
-	AllNodesReady bool                   `protobuf:"varint,4,opt,name=all_nodes_ready,json=allNodesReady,proto3" json:"all_nodes_ready,omitempty"`                                                                // every node accepts TLS, so nodes use it to connect to each other
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Authorities       []*Authority           `protobuf:"bytes,1,rep,name=authorities,proto3" json:"authorities,omitempty"`                                                                                            // oldest first; all are trusted, and the last one signs
+	SealedKeys        map[uint64][]byte      `protobuf:"bytes,2,rep,name=sealed_keys,json=sealedKeys,proto3" json:"sealed_keys,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // private key of the last authority, encrypted for each node with a replica of `sys`
+	Revoked           map[string]int64       `protobuf:"bytes,3,rep,name=revoked,proto3" json:"revoked,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`                         // serial numbers of revoked certificates, with the time of their expiry in Unix microseconds
+	AllNodesReady     bool                   `protobuf:"varint,4,opt,name=all_nodes_ready,json=allNodesReady,proto3" json:"all_nodes_ready,omitempty"`                                                                // every node accepts TLS, so nodes use it to connect to each other
+	LacksFounderToken bool                   `protobuf:"varint,5,opt,name=lacks_founder_token,json=lacksFounderToken,proto3" json:"lacks_founder_token,omitempty"`                                                    // the record comes from a snapshot, and the first node has not stored its join token yet
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *TrustRecord) Reset() {
@@ -89,6 +90,13 @@ func (x *TrustRecord) GetRevoked() map[string]int64 {
 func (x *TrustRecord) GetAllNodesReady() bool {
 	if x != nil {
 		return x.AllNodesReady
+	}
+	return false
+}
+
+func (x *TrustRecord) GetLacksFounderToken() bool {
+	if x != nil {
+		return x.LacksFounderToken
 	}
 	return false
 }
@@ -1753,13 +1761,14 @@ var File_api_clusterpb_trust_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_trust_proto_rawDesc = "" +
 	"\n" +
-	"\x19api/clusterpb/trust.proto\x12\x0ecairn.trust.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x15api/metapb/meta.proto\"\xff\x02\n" +
+	"\x19api/clusterpb/trust.proto\x12\x0ecairn.trust.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x15api/metapb/meta.proto\"\xaf\x03\n" +
 	"\vTrustRecord\x12;\n" +
 	"\vauthorities\x18\x01 \x03(\v2\x19.cairn.trust.v1.AuthorityR\vauthorities\x12L\n" +
 	"\vsealed_keys\x18\x02 \x03(\v2+.cairn.trust.v1.TrustRecord.SealedKeysEntryR\n" +
 	"sealedKeys\x12B\n" +
 	"\arevoked\x18\x03 \x03(\v2(.cairn.trust.v1.TrustRecord.RevokedEntryR\arevoked\x12&\n" +
-	"\x0fall_nodes_ready\x18\x04 \x01(\bR\rallNodesReady\x1a=\n" +
+	"\x0fall_nodes_ready\x18\x04 \x01(\bR\rallNodesReady\x12.\n" +
+	"\x13lacks_founder_token\x18\x05 \x01(\bR\x11lacksFounderToken\x1a=\n" +
 	"\x0fSealedKeysEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\x1a:\n" +

@@ -525,6 +525,7 @@ const (
 	KeyspaceState_KEYSPACE_STATE_CREATING    KeyspaceState = 1 // its first range may not exist yet
 	KeyspaceState_KEYSPACE_STATE_ACTIVE      KeyspaceState = 2
 	KeyspaceState_KEYSPACE_STATE_DROPPING    KeyspaceState = 3 // no longer accessible; its ranges are being deleted
+	KeyspaceState_KEYSPACE_STATE_RESTORED    KeyspaceState = 4 // a shard group without ranges, which waits for the rediscovery of its copies
 )
 
 // Enum value maps for KeyspaceState.
@@ -534,12 +535,14 @@ var (
 		1: "KEYSPACE_STATE_CREATING",
 		2: "KEYSPACE_STATE_ACTIVE",
 		3: "KEYSPACE_STATE_DROPPING",
+		4: "KEYSPACE_STATE_RESTORED",
 	}
 	KeyspaceState_value = map[string]int32{
 		"KEYSPACE_STATE_UNSPECIFIED": 0,
 		"KEYSPACE_STATE_CREATING":    1,
 		"KEYSPACE_STATE_ACTIVE":      2,
 		"KEYSPACE_STATE_DROPPING":    3,
+		"KEYSPACE_STATE_RESTORED":    4,
 	}
 )
 
@@ -988,10 +991,11 @@ type ShardSettings struct {
 	Lineage     *ShardLineage    `protobuf:"bytes,21,opt,name=lineage,proto3" json:"lineage,omitempty"`                             // unset: the data was never replaced
 	Partition   ShardPartition   `protobuf:"varint,22,opt,name=partition,proto3,enum=cairn.meta.v1.ShardPartition" json:"partition,omitempty"`
 	// Only for a shard of a partitioned group, whose span is that of its range:
-	Id            uint32    `protobuf:"varint,23,opt,name=id,proto3" json:"id,omitempty"`                                   // never reused in the group
-	EpochFloor    uint64    `protobuf:"varint,24,opt,name=epoch_floor,json=epochFloor,proto3" json:"epoch_floor,omitempty"` // highest epoch of the shards that this one was cut from; all its own epochs are higher
-	Origin        *ShardCut `protobuf:"bytes,25,opt,name=origin,proto3" json:"origin,omitempty"`                            // split or merge that created the shard; unset for the first shards of a group
-	Unsettled     bool      `protobuf:"varint,26,opt,name=unsettled,proto3" json:"unsettled,omitempty"`                     // the shard has an origin, and no leader has confirmed yet that enough copies were cut
+	Id            uint32            `protobuf:"varint,23,opt,name=id,proto3" json:"id,omitempty"`                                   // never reused in the group
+	EpochFloor    uint64            `protobuf:"varint,24,opt,name=epoch_floor,json=epochFloor,proto3" json:"epoch_floor,omitempty"` // highest epoch of the shards that this one was cut from; all its own epochs are higher
+	Origin        *ShardCut         `protobuf:"bytes,25,opt,name=origin,proto3" json:"origin,omitempty"`                            // split or merge that created the shard; unset for the first shards of a group
+	Unsettled     bool              `protobuf:"varint,26,opt,name=unsettled,proto3" json:"unsettled,omitempty"`                     // the shard has an origin, and no leader has confirmed yet that enough copies were cut
+	Rediscovery   *ShardRediscovery `protobuf:"bytes,40,opt,name=rediscovery,proto3" json:"rediscovery,omitempty"`                  // set if the shard, or one that it was cut from, was rediscovered after a restore
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1180,6 +1184,58 @@ func (x *ShardSettings) GetUnsettled() bool {
 	return false
 }
 
+func (x *ShardSettings) GetRediscovery() *ShardRediscovery {
+	if x != nil {
+		return x.Rediscovery
+	}
+	return nil
+}
+
+// ShardRediscovery is what the first election of a rediscovered shard needs to know.
+type ShardRediscovery struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	History       uint64                 `protobuf:"varint,1,opt,name=history,proto3" json:"history,omitempty"` // ShardLeader.history according to the snapshot
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardRediscovery) Reset() {
+	*x = ShardRediscovery{}
+	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardRediscovery) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardRediscovery) ProtoMessage() {}
+
+func (x *ShardRediscovery) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardRediscovery.ProtoReflect.Descriptor instead.
+func (*ShardRediscovery) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ShardRediscovery) GetHistory() uint64 {
+	if x != nil {
+		return x.History
+	}
+	return 0
+}
+
 // ShardFloor is a position that a copy of an asynchronous shard must have reached in order to lead.
 type ShardFloor struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
@@ -1194,7 +1250,7 @@ type ShardFloor struct {
 
 func (x *ShardFloor) Reset() {
 	*x = ShardFloor{}
-	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	mi := &file_api_metapb_meta_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1206,7 +1262,7 @@ func (x *ShardFloor) String() string {
 func (*ShardFloor) ProtoMessage() {}
 
 func (x *ShardFloor) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	mi := &file_api_metapb_meta_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1219,7 +1275,7 @@ func (x *ShardFloor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardFloor.ProtoReflect.Descriptor instead.
 func (*ShardFloor) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ShardFloor) GetPosition() *ShardPosition {
@@ -1263,7 +1319,7 @@ type ShardCut struct {
 
 func (x *ShardCut) Reset() {
 	*x = ShardCut{}
-	mi := &file_api_metapb_meta_proto_msgTypes[4]
+	mi := &file_api_metapb_meta_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1275,7 +1331,7 @@ func (x *ShardCut) String() string {
 func (*ShardCut) ProtoMessage() {}
 
 func (x *ShardCut) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[4]
+	mi := &file_api_metapb_meta_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1288,7 +1344,7 @@ func (x *ShardCut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCut.ProtoReflect.Descriptor instead.
 func (*ShardCut) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ShardCut) GetFrom() []*ShardPart {
@@ -1333,7 +1389,7 @@ type ShardPart struct {
 
 func (x *ShardPart) Reset() {
 	*x = ShardPart{}
-	mi := &file_api_metapb_meta_proto_msgTypes[5]
+	mi := &file_api_metapb_meta_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1345,7 +1401,7 @@ func (x *ShardPart) String() string {
 func (*ShardPart) ProtoMessage() {}
 
 func (x *ShardPart) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[5]
+	mi := &file_api_metapb_meta_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1358,7 +1414,7 @@ func (x *ShardPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPart.ProtoReflect.Descriptor instead.
 func (*ShardPart) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ShardPart) GetId() uint32 {
@@ -1420,7 +1476,7 @@ type ShardCopy struct {
 
 func (x *ShardCopy) Reset() {
 	*x = ShardCopy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	mi := &file_api_metapb_meta_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1432,7 +1488,7 @@ func (x *ShardCopy) String() string {
 func (*ShardCopy) ProtoMessage() {}
 
 func (x *ShardCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	mi := &file_api_metapb_meta_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1445,7 +1501,7 @@ func (x *ShardCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCopy.ProtoReflect.Descriptor instead.
 func (*ShardCopy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ShardCopy) GetRangeId() uint64 {
@@ -1561,7 +1617,7 @@ type KeptData struct {
 
 func (x *KeptData) Reset() {
 	*x = KeptData{}
-	mi := &file_api_metapb_meta_proto_msgTypes[7]
+	mi := &file_api_metapb_meta_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1573,7 +1629,7 @@ func (x *KeptData) String() string {
 func (*KeptData) ProtoMessage() {}
 
 func (x *KeptData) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[7]
+	mi := &file_api_metapb_meta_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1586,7 +1642,7 @@ func (x *KeptData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptData.ProtoReflect.Descriptor instead.
 func (*KeptData) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *KeptData) GetName() string {
@@ -1659,7 +1715,7 @@ type ShardLeader struct {
 
 func (x *ShardLeader) Reset() {
 	*x = ShardLeader{}
-	mi := &file_api_metapb_meta_proto_msgTypes[8]
+	mi := &file_api_metapb_meta_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1671,7 +1727,7 @@ func (x *ShardLeader) String() string {
 func (*ShardLeader) ProtoMessage() {}
 
 func (x *ShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[8]
+	mi := &file_api_metapb_meta_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1684,7 +1740,7 @@ func (x *ShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLeader.ProtoReflect.Descriptor instead.
 func (*ShardLeader) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ShardLeader) GetEpoch() uint64 {
@@ -1775,7 +1831,7 @@ type ShardPosition struct {
 
 func (x *ShardPosition) Reset() {
 	*x = ShardPosition{}
-	mi := &file_api_metapb_meta_proto_msgTypes[9]
+	mi := &file_api_metapb_meta_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1787,7 +1843,7 @@ func (x *ShardPosition) String() string {
 func (*ShardPosition) ProtoMessage() {}
 
 func (x *ShardPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[9]
+	mi := &file_api_metapb_meta_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1800,7 +1856,7 @@ func (x *ShardPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPosition.ProtoReflect.Descriptor instead.
 func (*ShardPosition) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ShardPosition) GetEpoch() uint64 {
@@ -1830,7 +1886,7 @@ type Frozen struct {
 
 func (x *Frozen) Reset() {
 	*x = Frozen{}
-	mi := &file_api_metapb_meta_proto_msgTypes[10]
+	mi := &file_api_metapb_meta_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1842,7 +1898,7 @@ func (x *Frozen) String() string {
 func (*Frozen) ProtoMessage() {}
 
 func (x *Frozen) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[10]
+	mi := &file_api_metapb_meta_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1855,7 +1911,7 @@ func (x *Frozen) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Frozen.ProtoReflect.Descriptor instead.
 func (*Frozen) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Frozen) GetIntoRangeId() uint64 {
@@ -1890,7 +1946,7 @@ type LocalityTier struct {
 
 func (x *LocalityTier) Reset() {
 	*x = LocalityTier{}
-	mi := &file_api_metapb_meta_proto_msgTypes[11]
+	mi := &file_api_metapb_meta_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1902,7 +1958,7 @@ func (x *LocalityTier) String() string {
 func (*LocalityTier) ProtoMessage() {}
 
 func (x *LocalityTier) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[11]
+	mi := &file_api_metapb_meta_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1915,7 +1971,7 @@ func (x *LocalityTier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalityTier.ProtoReflect.Descriptor instead.
 func (*LocalityTier) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *LocalityTier) GetKey() string {
@@ -1964,7 +2020,7 @@ type NodeRecord struct {
 
 func (x *NodeRecord) Reset() {
 	*x = NodeRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[12]
+	mi := &file_api_metapb_meta_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1976,7 +2032,7 @@ func (x *NodeRecord) String() string {
 func (*NodeRecord) ProtoMessage() {}
 
 func (x *NodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[12]
+	mi := &file_api_metapb_meta_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1989,7 +2045,7 @@ func (x *NodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRecord.ProtoReflect.Descriptor instead.
 func (*NodeRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *NodeRecord) GetNodeId() uint64 {
@@ -2164,7 +2220,7 @@ type StorageAgent struct {
 
 func (x *StorageAgent) Reset() {
 	*x = StorageAgent{}
-	mi := &file_api_metapb_meta_proto_msgTypes[13]
+	mi := &file_api_metapb_meta_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2176,7 +2232,7 @@ func (x *StorageAgent) String() string {
 func (*StorageAgent) ProtoMessage() {}
 
 func (x *StorageAgent) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[13]
+	mi := &file_api_metapb_meta_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2189,7 +2245,7 @@ func (x *StorageAgent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageAgent.ProtoReflect.Descriptor instead.
 func (*StorageAgent) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{13}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StorageAgent) GetGroup() string {
@@ -2221,7 +2277,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_api_metapb_meta_proto_msgTypes[14]
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2233,7 +2289,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[14]
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2246,7 +2302,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{14}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Start) GetCount() uint64 {
@@ -2290,7 +2346,7 @@ type Lineage struct {
 
 func (x *Lineage) Reset() {
 	*x = Lineage{}
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2302,7 +2358,7 @@ func (x *Lineage) String() string {
 func (*Lineage) ProtoMessage() {}
 
 func (x *Lineage) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2315,7 +2371,7 @@ func (x *Lineage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lineage.ProtoReflect.Descriptor instead.
 func (*Lineage) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Lineage) GetCount() uint64 {
@@ -2364,7 +2420,7 @@ type NodeLoad struct {
 
 func (x *NodeLoad) Reset() {
 	*x = NodeLoad{}
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2376,7 +2432,7 @@ func (x *NodeLoad) String() string {
 func (*NodeLoad) ProtoMessage() {}
 
 func (x *NodeLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2389,7 +2445,7 @@ func (x *NodeLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeLoad.ProtoReflect.Descriptor instead.
 func (*NodeLoad) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *NodeLoad) GetReplicas() uint64 {
@@ -2524,7 +2580,7 @@ type HeartbeatRequest struct {
 
 func (x *HeartbeatRequest) Reset() {
 	*x = HeartbeatRequest{}
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2536,7 +2592,7 @@ func (x *HeartbeatRequest) String() string {
 func (*HeartbeatRequest) ProtoMessage() {}
 
 func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2549,7 +2605,7 @@ func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatRequest.ProtoReflect.Descriptor instead.
 func (*HeartbeatRequest) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *HeartbeatRequest) GetNodeId() uint64 {
@@ -2643,7 +2699,7 @@ type PeerReport struct {
 
 func (x *PeerReport) Reset() {
 	*x = PeerReport{}
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2655,7 +2711,7 @@ func (x *PeerReport) String() string {
 func (*PeerReport) ProtoMessage() {}
 
 func (x *PeerReport) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2668,7 +2724,7 @@ func (x *PeerReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReport.ProtoReflect.Descriptor instead.
 func (*PeerReport) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PeerReport) GetNodeId() uint64 {
@@ -2719,7 +2775,7 @@ type Failover struct {
 
 func (x *Failover) Reset() {
 	*x = Failover{}
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2731,7 +2787,7 @@ func (x *Failover) String() string {
 func (*Failover) ProtoMessage() {}
 
 func (x *Failover) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2744,7 +2800,7 @@ func (x *Failover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failover.ProtoReflect.Descriptor instead.
 func (*Failover) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Failover) GetNodeId() uint64 {
@@ -2789,7 +2845,7 @@ type HeartbeatResponse struct {
 
 func (x *HeartbeatResponse) Reset() {
 	*x = HeartbeatResponse{}
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2801,7 +2857,7 @@ func (x *HeartbeatResponse) String() string {
 func (*HeartbeatResponse) ProtoMessage() {}
 
 func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2814,7 +2870,7 @@ func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatResponse.ProtoReflect.Descriptor instead.
 func (*HeartbeatResponse) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *HeartbeatResponse) GetOwn() *NodeRecord {
@@ -2871,7 +2927,7 @@ type NodeHealth struct {
 
 func (x *NodeHealth) Reset() {
 	*x = NodeHealth{}
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2883,7 +2939,7 @@ func (x *NodeHealth) String() string {
 func (*NodeHealth) ProtoMessage() {}
 
 func (x *NodeHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2896,7 +2952,7 @@ func (x *NodeHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHealth.ProtoReflect.Descriptor instead.
 func (*NodeHealth) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *NodeHealth) GetNodeId() uint64 {
@@ -2982,7 +3038,7 @@ type Constraint struct {
 
 func (x *Constraint) Reset() {
 	*x = Constraint{}
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2994,7 +3050,7 @@ func (x *Constraint) String() string {
 func (*Constraint) ProtoMessage() {}
 
 func (x *Constraint) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3007,7 +3063,7 @@ func (x *Constraint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Constraint.ProtoReflect.Descriptor instead.
 func (*Constraint) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Constraint) GetKind() ConstraintKind {
@@ -3068,7 +3124,7 @@ type PlacementPolicy struct {
 
 func (x *PlacementPolicy) Reset() {
 	*x = PlacementPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3080,7 +3136,7 @@ func (x *PlacementPolicy) String() string {
 func (*PlacementPolicy) ProtoMessage() {}
 
 func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3093,7 +3149,7 @@ func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementPolicy.ProtoReflect.Descriptor instead.
 func (*PlacementPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PlacementPolicy) GetReplicas() uint32 {
@@ -3244,13 +3300,17 @@ type ClusterPolicy struct {
 	FinalizeAfterMillis    uint64                 `protobuf:"varint,11,opt,name=finalize_after_millis,json=finalizeAfterMillis,proto3" json:"finalize_after_millis,omitempty"`           // time after which a version that all nodes run is finalized; 0: only by an operator
 	ScatterWidth           uint32                 `protobuf:"varint,12,opt,name=scatter_width,json=scatterWidth,proto3" json:"scatter_width,omitempty"`                                  // number of nodes with which a node should share ranges at most
 	MaintenanceWindow      string                 `protobuf:"bytes,13,opt,name=maintenance_window,json=maintenanceWindow,proto3" json:"maintenance_window,omitempty"`                    // when voluntary switchovers and moves may start, such as "Sat 02:00-05:00 Europe/Berlin"; empty: always
+	Snapshots              string                 `protobuf:"bytes,30,opt,name=snapshots,proto3" json:"snapshots,omitempty"`                                                             // a cron schedule, in UTC; empty: none
+	SnapshotRecipients     []string               `protobuf:"bytes,31,rep,name=snapshot_recipients,json=snapshotRecipients,proto3" json:"snapshot_recipients,omitempty"`                 // public keys of age, for which snapshots are encrypted
+	SnapshotDir            string                 `protobuf:"bytes,32,opt,name=snapshot_dir,json=snapshotDir,proto3" json:"snapshot_dir,omitempty"`                                      // where the nodes write scheduled snapshots
+	SnapshotKeep           uint32                 `protobuf:"varint,33,opt,name=snapshot_keep,json=snapshotKeep,proto3" json:"snapshot_keep,omitempty"`                                  // number of scheduled snapshots that each node keeps
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
 
 func (x *ClusterPolicy) Reset() {
 	*x = ClusterPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3262,7 +3322,7 @@ func (x *ClusterPolicy) String() string {
 func (*ClusterPolicy) ProtoMessage() {}
 
 func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3275,7 +3335,7 @@ func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterPolicy.ProtoReflect.Descriptor instead.
 func (*ClusterPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ClusterPolicy) GetFailedAfterMillis() uint64 {
@@ -3362,6 +3422,34 @@ func (x *ClusterPolicy) GetMaintenanceWindow() string {
 	return ""
 }
 
+func (x *ClusterPolicy) GetSnapshots() string {
+	if x != nil {
+		return x.Snapshots
+	}
+	return ""
+}
+
+func (x *ClusterPolicy) GetSnapshotRecipients() []string {
+	if x != nil {
+		return x.SnapshotRecipients
+	}
+	return nil
+}
+
+func (x *ClusterPolicy) GetSnapshotDir() string {
+	if x != nil {
+		return x.SnapshotDir
+	}
+	return ""
+}
+
+func (x *ClusterPolicy) GetSnapshotKeep() uint32 {
+	if x != nil {
+		return x.SnapshotKeep
+	}
+	return 0
+}
+
 // PolicyRecord is stored in `sys` under policy/<keyspace id>. Keyspace 0 stands for the cluster: its record also has the defaults for all keyspaces.
 type PolicyRecord struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -3381,7 +3469,7 @@ type PolicyRecord struct {
 
 func (x *PolicyRecord) Reset() {
 	*x = PolicyRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3393,7 +3481,7 @@ func (x *PolicyRecord) String() string {
 func (*PolicyRecord) ProtoMessage() {}
 
 func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3406,7 +3494,7 @@ func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyRecord.ProtoReflect.Descriptor instead.
 func (*PolicyRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PolicyRecord) GetKeyspaceId() uint64 {
@@ -3480,7 +3568,7 @@ type ShardPolicy struct {
 
 func (x *ShardPolicy) Reset() {
 	*x = ShardPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3492,7 +3580,7 @@ func (x *ShardPolicy) String() string {
 func (*ShardPolicy) ProtoMessage() {}
 
 func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3505,7 +3593,7 @@ func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPolicy.ProtoReflect.Descriptor instead.
 func (*ShardPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ShardPolicy) GetShard() uint32 {
@@ -3569,7 +3657,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3581,7 +3669,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3594,7 +3682,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Operation) GetOpId() uint64 {
@@ -3778,7 +3866,7 @@ type Explanation struct {
 
 func (x *Explanation) Reset() {
 	*x = Explanation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3790,7 +3878,7 @@ func (x *Explanation) String() string {
 func (*Explanation) ProtoMessage() {}
 
 func (x *Explanation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3803,7 +3891,7 @@ func (x *Explanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Explanation.ProtoReflect.Descriptor instead.
 func (*Explanation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Explanation) GetRange() *RangeDescriptor {
@@ -3898,7 +3986,7 @@ type SieveRule struct {
 
 func (x *SieveRule) Reset() {
 	*x = SieveRule{}
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3910,7 +3998,7 @@ func (x *SieveRule) String() string {
 func (*SieveRule) ProtoMessage() {}
 
 func (x *SieveRule) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3923,7 +4011,7 @@ func (x *SieveRule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SieveRule.ProtoReflect.Descriptor instead.
 func (*SieveRule) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SieveRule) GetName() string {
@@ -3969,7 +4057,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3981,7 +4069,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3994,7 +4082,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Candidate) GetNodeId() uint64 {
@@ -4049,13 +4137,14 @@ type KeyspaceRecord struct {
 	First             *RangeDescriptor       `protobuf:"bytes,5,opt,name=first,proto3" json:"first,omitempty"` // initial descriptor of the first range, which spans the keyspace
 	CreatedUnixMicros int64                  `protobuf:"varint,6,opt,name=created_unix_micros,json=createdUnixMicros,proto3" json:"created_unix_micros,omitempty"`
 	ShardGroup        *ShardGroup            `protobuf:"bytes,7,opt,name=shard_group,json=shardGroup,proto3" json:"shard_group,omitempty"` // set for a managed keyspace, whose ranges stand for the shards of a database
+	Rediscovery       *Rediscovery           `protobuf:"bytes,8,opt,name=rediscovery,proto3" json:"rediscovery,omitempty"`                 // set from the restore of a shard group until it is active again
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
 
 func (x *KeyspaceRecord) Reset() {
 	*x = KeyspaceRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[31]
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4067,7 +4156,7 @@ func (x *KeyspaceRecord) String() string {
 func (*KeyspaceRecord) ProtoMessage() {}
 
 func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[31]
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4080,7 +4169,7 @@ func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceRecord.ProtoReflect.Descriptor instead.
 func (*KeyspaceRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *KeyspaceRecord) GetKeyspaceId() uint64 {
@@ -4132,6 +4221,229 @@ func (x *KeyspaceRecord) GetShardGroup() *ShardGroup {
 	return nil
 }
 
+func (x *KeyspaceRecord) GetRediscovery() *Rediscovery {
+	if x != nil {
+		return x.Rediscovery
+	}
+	return nil
+}
+
+// Rediscovery describes a shard group of a lost cluster. In the state RESTORED, it is what the snapshot knew. In the state CREATING, it is the plan from
+// which all nodes derive the descriptors of the shards.
+type Rediscovery struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	UnixMicros    int64                  `protobuf:"varint,1,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // when the snapshot was taken, or the plan was made
+	Machines      []*FormerMachine       `protobuf:"bytes,2,rep,name=machines,proto3" json:"machines,omitempty"`                        // those that ran a storage of the group
+	Shards        []*RestoredShard       `protobuf:"bytes,3,rep,name=shards,proto3" json:"shards,omitempty"`                            // ordered by key
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Rediscovery) Reset() {
+	*x = Rediscovery{}
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Rediscovery) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Rediscovery) ProtoMessage() {}
+
+func (x *Rediscovery) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Rediscovery.ProtoReflect.Descriptor instead.
+func (*Rediscovery) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *Rediscovery) GetUnixMicros() int64 {
+	if x != nil {
+		return x.UnixMicros
+	}
+	return 0
+}
+
+func (x *Rediscovery) GetMachines() []*FormerMachine {
+	if x != nil {
+		return x.Machines
+	}
+	return nil
+}
+
+func (x *Rediscovery) GetShards() []*RestoredShard {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+// FormerMachine is a node of a lost cluster. A new node is on the same machine if it has the same name or endpoint.
+type FormerMachine struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Endpoint      string                 `protobuf:"bytes,2,opt,name=endpoint,proto3" json:"endpoint,omitempty"` // see StorageAgent
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FormerMachine) Reset() {
+	*x = FormerMachine{}
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FormerMachine) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FormerMachine) ProtoMessage() {}
+
+func (x *FormerMachine) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FormerMachine.ProtoReflect.Descriptor instead.
+func (*FormerMachine) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *FormerMachine) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *FormerMachine) GetEndpoint() string {
+	if x != nil {
+		return x.Endpoint
+	}
+	return ""
+}
+
+// RestoredShard is a shard of a Rediscovery.
+type RestoredShard struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Start         []byte                 `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"` // only in a partitioned group, like end
+	End           []byte                 `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
+	Sticky        bool                   `protobuf:"varint,4,opt,name=sticky,proto3" json:"sticky,omitempty"`      // see RangeDescriptor
+	Recovery      uint64                 `protobuf:"varint,5,opt,name=recovery,proto3" json:"recovery,omitempty"`  // see RangeDescriptor
+	History       uint64                 `protobuf:"varint,6,opt,name=history,proto3" json:"history,omitempty"`    // see ShardLeader
+	Upstream      string                 `protobuf:"bytes,7,opt,name=upstream,proto3" json:"upstream,omitempty"`   // see ShardSettings
+	Nodes         []uint64               `protobuf:"varint,8,rep,packed,name=nodes,proto3" json:"nodes,omitempty"` // only in a plan: the nodes of the first voters
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoredShard) Reset() {
+	*x = RestoredShard{}
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoredShard) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoredShard) ProtoMessage() {}
+
+func (x *RestoredShard) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoredShard.ProtoReflect.Descriptor instead.
+func (*RestoredShard) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *RestoredShard) GetId() uint32 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *RestoredShard) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *RestoredShard) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *RestoredShard) GetSticky() bool {
+	if x != nil {
+		return x.Sticky
+	}
+	return false
+}
+
+func (x *RestoredShard) GetRecovery() uint64 {
+	if x != nil {
+		return x.Recovery
+	}
+	return 0
+}
+
+func (x *RestoredShard) GetHistory() uint64 {
+	if x != nil {
+		return x.History
+	}
+	return 0
+}
+
+func (x *RestoredShard) GetUpstream() string {
+	if x != nil {
+		return x.Upstream
+	}
+	return ""
+}
+
+func (x *RestoredShard) GetNodes() []uint64 {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
 // ShardGroup is a set of shards of a database. Unless the group is partitioned, shard i is the range from key i to i + 1, as big-endian 32-bit numbers.
 type ShardGroup struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -4153,7 +4465,7 @@ type ShardGroup struct {
 
 func (x *ShardGroup) Reset() {
 	*x = ShardGroup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4165,7 +4477,7 @@ func (x *ShardGroup) String() string {
 func (*ShardGroup) ProtoMessage() {}
 
 func (x *ShardGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4178,7 +4490,7 @@ func (x *ShardGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGroup.ProtoReflect.Descriptor instead.
 func (*ShardGroup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ShardGroup) GetShards() uint32 {
@@ -4268,7 +4580,7 @@ type ReplicaSet struct {
 
 func (x *ReplicaSet) Reset() {
 	*x = ReplicaSet{}
-	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4280,7 +4592,7 @@ func (x *ReplicaSet) String() string {
 func (*ReplicaSet) ProtoMessage() {}
 
 func (x *ReplicaSet) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4293,7 +4605,7 @@ func (x *ReplicaSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaSet.ProtoReflect.Descriptor instead.
 func (*ReplicaSet) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ReplicaSet) GetNodes() []uint64 {
@@ -4319,7 +4631,7 @@ type ShardBackup struct {
 
 func (x *ShardBackup) Reset() {
 	*x = ShardBackup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4331,7 +4643,7 @@ func (x *ShardBackup) String() string {
 func (*ShardBackup) ProtoMessage() {}
 
 func (x *ShardBackup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4344,7 +4656,7 @@ func (x *ShardBackup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardBackup.ProtoReflect.Descriptor instead.
 func (*ShardBackup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ShardBackup) GetName() string {
@@ -4410,7 +4722,7 @@ type ShardArchive struct {
 
 func (x *ShardArchive) Reset() {
 	*x = ShardArchive{}
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4422,7 +4734,7 @@ func (x *ShardArchive) String() string {
 func (*ShardArchive) ProtoMessage() {}
 
 func (x *ShardArchive) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4435,7 +4747,7 @@ func (x *ShardArchive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardArchive.ProtoReflect.Descriptor instead.
 func (*ShardArchive) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ShardArchive) GetRepository() string {
@@ -4488,7 +4800,7 @@ type StorageDescription struct {
 
 func (x *StorageDescription) Reset() {
 	*x = StorageDescription{}
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4500,7 +4812,7 @@ func (x *StorageDescription) String() string {
 func (*StorageDescription) ProtoMessage() {}
 
 func (x *StorageDescription) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4513,7 +4825,7 @@ func (x *StorageDescription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageDescription.ProtoReflect.Descriptor instead.
 func (*StorageDescription) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *StorageDescription) GetName() string {
@@ -4572,7 +4884,7 @@ type StorageTerms struct {
 
 func (x *StorageTerms) Reset() {
 	*x = StorageTerms{}
-	mi := &file_api_metapb_meta_proto_msgTypes[37]
+	mi := &file_api_metapb_meta_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4584,7 +4896,7 @@ func (x *StorageTerms) String() string {
 func (*StorageTerms) ProtoMessage() {}
 
 func (x *StorageTerms) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[37]
+	mi := &file_api_metapb_meta_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4597,7 +4909,7 @@ func (x *StorageTerms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageTerms.ProtoReflect.Descriptor instead.
 func (*StorageTerms) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *StorageTerms) GetLeader() string {
@@ -4646,7 +4958,7 @@ type ShardGuarantees struct {
 
 func (x *ShardGuarantees) Reset() {
 	*x = ShardGuarantees{}
-	mi := &file_api_metapb_meta_proto_msgTypes[38]
+	mi := &file_api_metapb_meta_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4658,7 +4970,7 @@ func (x *ShardGuarantees) String() string {
 func (*ShardGuarantees) ProtoMessage() {}
 
 func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[38]
+	mi := &file_api_metapb_meta_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4671,7 +4983,7 @@ func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGuarantees.ProtoReflect.Descriptor instead.
 func (*ShardGuarantees) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{38}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ShardGuarantees) GetFencing() ShardFencing {
@@ -4704,7 +5016,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[39]
+	mi := &file_api_metapb_meta_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4716,7 +5028,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[39]
+	mi := &file_api_metapb_meta_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4729,7 +5041,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{39}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -4792,7 +5104,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[40]
+	mi := &file_api_metapb_meta_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4804,7 +5116,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[40]
+	mi := &file_api_metapb_meta_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4817,7 +5129,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{40}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -4846,7 +5158,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[41]
+	mi := &file_api_metapb_meta_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4858,7 +5170,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[41]
+	mi := &file_api_metapb_meta_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4871,7 +5183,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{41}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -4929,7 +5241,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\x129\n" +
 	"\n" +
 	"conversion\x18\x0e \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
-	"conversion\"\xd6\x06\n" +
+	"conversion\"\x99\a\n" +
 	"\rShardSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
@@ -4958,7 +5270,10 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\vepoch_floor\x18\x18 \x01(\x04R\n" +
 	"epochFloor\x12/\n" +
 	"\x06origin\x18\x19 \x01(\v2\x17.cairn.meta.v1.ShardCutR\x06origin\x12\x1c\n" +
-	"\tunsettled\x18\x1a \x01(\bR\tunsettled\"\xca\x01\n" +
+	"\tunsettled\x18\x1a \x01(\bR\tunsettled\x12A\n" +
+	"\vrediscovery\x18( \x01(\v2\x1f.cairn.meta.v1.ShardRediscoveryR\vrediscovery\",\n" +
+	"\x10ShardRediscovery\x12\x18\n" +
+	"\ahistory\x18\x01 \x01(\x04R\ahistory\"\xca\x01\n" +
 	"\n" +
 	"ShardFloor\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12.\n" +
@@ -5179,7 +5494,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"max_shards\x18\x11 \x01(\rR\tmaxShardsB\x18\n" +
 	"\x16_failover_after_millisB\b\n" +
-	"\x06_merge\"\x9d\x04\n" +
+	"\x06_merge\"\xb4\x05\n" +
 	"\rClusterPolicy\x12.\n" +
 	"\x13failed_after_millis\x18\x01 \x01(\x04R\x11failedAfterMillis\x122\n" +
 	"\x15failed_share_permille\x18\x03 \x01(\rR\x13failedSharePermille\x12\x1f\n" +
@@ -5195,7 +5510,11 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	" \x01(\bR\tnoBalance\x122\n" +
 	"\x15finalize_after_millis\x18\v \x01(\x04R\x13finalizeAfterMillis\x12#\n" +
 	"\rscatter_width\x18\f \x01(\rR\fscatterWidth\x12-\n" +
-	"\x12maintenance_window\x18\r \x01(\tR\x11maintenanceWindowJ\x04\b\x02\x10\x03\"\xd7\x03\n" +
+	"\x12maintenance_window\x18\r \x01(\tR\x11maintenanceWindow\x12\x1c\n" +
+	"\tsnapshots\x18\x1e \x01(\tR\tsnapshots\x12/\n" +
+	"\x13snapshot_recipients\x18\x1f \x03(\tR\x12snapshotRecipients\x12!\n" +
+	"\fsnapshot_dir\x18  \x01(\tR\vsnapshotDir\x12#\n" +
+	"\rsnapshot_keep\x18! \x01(\rR\fsnapshotKeepJ\x04\b\x02\x10\x03\"\xd7\x03\n" +
 	"\fPolicyRecord\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x1e\n" +
@@ -5275,7 +5594,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\aallowed\x18\x03 \x01(\bR\aallowed\x12\x18\n" +
 	"\aagainst\x18\x04 \x03(\tR\aagainst\x12\x1b\n" +
 	"\tin_favour\x18\x05 \x03(\tR\binFavour\x12\x14\n" +
-	"\x05score\x18\x06 \x01(\x01R\x05score\"\xb3\x02\n" +
+	"\x05score\x18\x06 \x01(\x01R\x05score\"\xf1\x02\n" +
 	"\x0eKeyspaceRecord\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x12\n" +
@@ -5285,7 +5604,25 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05first\x18\x05 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05first\x12.\n" +
 	"\x13created_unix_micros\x18\x06 \x01(\x03R\x11createdUnixMicros\x12:\n" +
 	"\vshard_group\x18\a \x01(\v2\x19.cairn.meta.v1.ShardGroupR\n" +
-	"shardGroup\"\xae\x03\n" +
+	"shardGroup\x12<\n" +
+	"\vrediscovery\x18\b \x01(\v2\x1a.cairn.meta.v1.RediscoveryR\vrediscovery\"\x9e\x01\n" +
+	"\vRediscovery\x12\x1f\n" +
+	"\vunix_micros\x18\x01 \x01(\x03R\n" +
+	"unixMicros\x128\n" +
+	"\bmachines\x18\x02 \x03(\v2\x1c.cairn.meta.v1.FormerMachineR\bmachines\x124\n" +
+	"\x06shards\x18\x03 \x03(\v2\x1c.cairn.meta.v1.RestoredShardR\x06shards\"?\n" +
+	"\rFormerMachine\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
+	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\xc7\x01\n" +
+	"\rRestoredShard\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\rR\x02id\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\x12\x16\n" +
+	"\x06sticky\x18\x04 \x01(\bR\x06sticky\x12\x1a\n" +
+	"\brecovery\x18\x05 \x01(\x04R\brecovery\x12\x18\n" +
+	"\ahistory\x18\x06 \x01(\x04R\ahistory\x12\x1a\n" +
+	"\bupstream\x18\a \x01(\tR\bupstream\x12\x14\n" +
+	"\x05nodes\x18\b \x03(\x04R\x05nodes\"\xae\x03\n" +
 	"\n" +
 	"ShardGroup\x12\x16\n" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\x12,\n" +
@@ -5406,12 +5743,13 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x16OPERATION_STATE_PAUSED\x10\x02\x12\x18\n" +
 	"\x14OPERATION_STATE_DONE\x10\x03\x12\x1d\n" +
 	"\x19OPERATION_STATE_CANCELLED\x10\x04\x12\x1a\n" +
-	"\x16OPERATION_STATE_FAILED\x10\x05*\x84\x01\n" +
+	"\x16OPERATION_STATE_FAILED\x10\x05*\xa1\x01\n" +
 	"\rKeyspaceState\x12\x1e\n" +
 	"\x1aKEYSPACE_STATE_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17KEYSPACE_STATE_CREATING\x10\x01\x12\x19\n" +
 	"\x15KEYSPACE_STATE_ACTIVE\x10\x02\x12\x1b\n" +
-	"\x17KEYSPACE_STATE_DROPPING\x10\x03*f\n" +
+	"\x17KEYSPACE_STATE_DROPPING\x10\x03\x12\x1b\n" +
+	"\x17KEYSPACE_STATE_RESTORED\x10\x04*f\n" +
 	"\rShardElection\x12\x1e\n" +
 	"\x1aSHARD_ELECTION_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14SHARD_ELECTION_CAIRN\x10\x01\x12\x1b\n" +
@@ -5440,7 +5778,7 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),           // 0: cairn.meta.v1.ReplicaRole
 	(ReplicaKind)(0),           // 1: cairn.meta.v1.ReplicaKind
@@ -5458,134 +5796,142 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*Replica)(nil),            // 13: cairn.meta.v1.Replica
 	(*RangeDescriptor)(nil),    // 14: cairn.meta.v1.RangeDescriptor
 	(*ShardSettings)(nil),      // 15: cairn.meta.v1.ShardSettings
-	(*ShardFloor)(nil),         // 16: cairn.meta.v1.ShardFloor
-	(*ShardCut)(nil),           // 17: cairn.meta.v1.ShardCut
-	(*ShardPart)(nil),          // 18: cairn.meta.v1.ShardPart
-	(*ShardCopy)(nil),          // 19: cairn.meta.v1.ShardCopy
-	(*KeptData)(nil),           // 20: cairn.meta.v1.KeptData
-	(*ShardLeader)(nil),        // 21: cairn.meta.v1.ShardLeader
-	(*ShardPosition)(nil),      // 22: cairn.meta.v1.ShardPosition
-	(*Frozen)(nil),             // 23: cairn.meta.v1.Frozen
-	(*LocalityTier)(nil),       // 24: cairn.meta.v1.LocalityTier
-	(*NodeRecord)(nil),         // 25: cairn.meta.v1.NodeRecord
-	(*StorageAgent)(nil),       // 26: cairn.meta.v1.StorageAgent
-	(*Start)(nil),              // 27: cairn.meta.v1.Start
-	(*Lineage)(nil),            // 28: cairn.meta.v1.Lineage
-	(*NodeLoad)(nil),           // 29: cairn.meta.v1.NodeLoad
-	(*HeartbeatRequest)(nil),   // 30: cairn.meta.v1.HeartbeatRequest
-	(*PeerReport)(nil),         // 31: cairn.meta.v1.PeerReport
-	(*Failover)(nil),           // 32: cairn.meta.v1.Failover
-	(*HeartbeatResponse)(nil),  // 33: cairn.meta.v1.HeartbeatResponse
-	(*NodeHealth)(nil),         // 34: cairn.meta.v1.NodeHealth
-	(*Constraint)(nil),         // 35: cairn.meta.v1.Constraint
-	(*PlacementPolicy)(nil),    // 36: cairn.meta.v1.PlacementPolicy
-	(*ClusterPolicy)(nil),      // 37: cairn.meta.v1.ClusterPolicy
-	(*PolicyRecord)(nil),       // 38: cairn.meta.v1.PolicyRecord
-	(*ShardPolicy)(nil),        // 39: cairn.meta.v1.ShardPolicy
-	(*Operation)(nil),          // 40: cairn.meta.v1.Operation
-	(*Explanation)(nil),        // 41: cairn.meta.v1.Explanation
-	(*SieveRule)(nil),          // 42: cairn.meta.v1.SieveRule
-	(*Candidate)(nil),          // 43: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),     // 44: cairn.meta.v1.KeyspaceRecord
-	(*ShardGroup)(nil),         // 45: cairn.meta.v1.ShardGroup
-	(*ReplicaSet)(nil),         // 46: cairn.meta.v1.ReplicaSet
-	(*ShardBackup)(nil),        // 47: cairn.meta.v1.ShardBackup
-	(*ShardArchive)(nil),       // 48: cairn.meta.v1.ShardArchive
-	(*StorageDescription)(nil), // 49: cairn.meta.v1.StorageDescription
-	(*StorageTerms)(nil),       // 50: cairn.meta.v1.StorageTerms
-	(*ShardGuarantees)(nil),    // 51: cairn.meta.v1.ShardGuarantees
-	(*StoreIdentity)(nil),      // 52: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),        // 53: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),        // 54: cairn.meta.v1.NodeAddress
-	nil,                        // 55: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
-	(*ReplacementMark)(nil),    // 56: cairn.meta.v1.ReplacementMark
-	(*ShardLineage)(nil),       // 57: cairn.meta.v1.ShardLineage
-	(*Pool)(nil),               // 58: cairn.meta.v1.Pool
-	(*StorageVitals)(nil),      // 59: cairn.meta.v1.StorageVitals
-	(*Traffic)(nil),            // 60: cairn.meta.v1.Traffic
-	(*NodeReport)(nil),         // 61: cairn.meta.v1.NodeReport
-	(*Targets)(nil),            // 62: cairn.meta.v1.Targets
-	(*Rollout)(nil),            // 63: cairn.meta.v1.Rollout
-	(*Replacement)(nil),        // 64: cairn.meta.v1.Replacement
-	(*Scheduled)(nil),          // 65: cairn.meta.v1.Scheduled
+	(*ShardRediscovery)(nil),   // 16: cairn.meta.v1.ShardRediscovery
+	(*ShardFloor)(nil),         // 17: cairn.meta.v1.ShardFloor
+	(*ShardCut)(nil),           // 18: cairn.meta.v1.ShardCut
+	(*ShardPart)(nil),          // 19: cairn.meta.v1.ShardPart
+	(*ShardCopy)(nil),          // 20: cairn.meta.v1.ShardCopy
+	(*KeptData)(nil),           // 21: cairn.meta.v1.KeptData
+	(*ShardLeader)(nil),        // 22: cairn.meta.v1.ShardLeader
+	(*ShardPosition)(nil),      // 23: cairn.meta.v1.ShardPosition
+	(*Frozen)(nil),             // 24: cairn.meta.v1.Frozen
+	(*LocalityTier)(nil),       // 25: cairn.meta.v1.LocalityTier
+	(*NodeRecord)(nil),         // 26: cairn.meta.v1.NodeRecord
+	(*StorageAgent)(nil),       // 27: cairn.meta.v1.StorageAgent
+	(*Start)(nil),              // 28: cairn.meta.v1.Start
+	(*Lineage)(nil),            // 29: cairn.meta.v1.Lineage
+	(*NodeLoad)(nil),           // 30: cairn.meta.v1.NodeLoad
+	(*HeartbeatRequest)(nil),   // 31: cairn.meta.v1.HeartbeatRequest
+	(*PeerReport)(nil),         // 32: cairn.meta.v1.PeerReport
+	(*Failover)(nil),           // 33: cairn.meta.v1.Failover
+	(*HeartbeatResponse)(nil),  // 34: cairn.meta.v1.HeartbeatResponse
+	(*NodeHealth)(nil),         // 35: cairn.meta.v1.NodeHealth
+	(*Constraint)(nil),         // 36: cairn.meta.v1.Constraint
+	(*PlacementPolicy)(nil),    // 37: cairn.meta.v1.PlacementPolicy
+	(*ClusterPolicy)(nil),      // 38: cairn.meta.v1.ClusterPolicy
+	(*PolicyRecord)(nil),       // 39: cairn.meta.v1.PolicyRecord
+	(*ShardPolicy)(nil),        // 40: cairn.meta.v1.ShardPolicy
+	(*Operation)(nil),          // 41: cairn.meta.v1.Operation
+	(*Explanation)(nil),        // 42: cairn.meta.v1.Explanation
+	(*SieveRule)(nil),          // 43: cairn.meta.v1.SieveRule
+	(*Candidate)(nil),          // 44: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),     // 45: cairn.meta.v1.KeyspaceRecord
+	(*Rediscovery)(nil),        // 46: cairn.meta.v1.Rediscovery
+	(*FormerMachine)(nil),      // 47: cairn.meta.v1.FormerMachine
+	(*RestoredShard)(nil),      // 48: cairn.meta.v1.RestoredShard
+	(*ShardGroup)(nil),         // 49: cairn.meta.v1.ShardGroup
+	(*ReplicaSet)(nil),         // 50: cairn.meta.v1.ReplicaSet
+	(*ShardBackup)(nil),        // 51: cairn.meta.v1.ShardBackup
+	(*ShardArchive)(nil),       // 52: cairn.meta.v1.ShardArchive
+	(*StorageDescription)(nil), // 53: cairn.meta.v1.StorageDescription
+	(*StorageTerms)(nil),       // 54: cairn.meta.v1.StorageTerms
+	(*ShardGuarantees)(nil),    // 55: cairn.meta.v1.ShardGuarantees
+	(*StoreIdentity)(nil),      // 56: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),        // 57: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),        // 58: cairn.meta.v1.NodeAddress
+	nil,                        // 59: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	(*ReplacementMark)(nil),    // 60: cairn.meta.v1.ReplacementMark
+	(*ShardLineage)(nil),       // 61: cairn.meta.v1.ShardLineage
+	(*Pool)(nil),               // 62: cairn.meta.v1.Pool
+	(*StorageVitals)(nil),      // 63: cairn.meta.v1.StorageVitals
+	(*Traffic)(nil),            // 64: cairn.meta.v1.Traffic
+	(*NodeReport)(nil),         // 65: cairn.meta.v1.NodeReport
+	(*Targets)(nil),            // 66: cairn.meta.v1.Targets
+	(*Rollout)(nil),            // 67: cairn.meta.v1.Rollout
+	(*Replacement)(nil),        // 68: cairn.meta.v1.Replacement
+	(*Scheduled)(nil),          // 69: cairn.meta.v1.Scheduled
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
 	1,  // 1: cairn.meta.v1.Replica.kind:type_name -> cairn.meta.v1.ReplicaKind
 	2,  // 2: cairn.meta.v1.Replica.sync:type_name -> cairn.meta.v1.SyncState
 	13, // 3: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
-	23, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
-	21, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
+	24, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
+	22, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
 	15, // 6: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
 	3,  // 7: cairn.meta.v1.RangeDescriptor.conversion:type_name -> cairn.meta.v1.Conversion
 	11, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
-	22, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	16, // 11: cairn.meta.v1.ShardSettings.floor:type_name -> cairn.meta.v1.ShardFloor
-	56, // 12: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	57, // 13: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
+	23, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	17, // 11: cairn.meta.v1.ShardSettings.floor:type_name -> cairn.meta.v1.ShardFloor
+	60, // 12: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	61, // 13: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
 	4,  // 14: cairn.meta.v1.ShardSettings.partition:type_name -> cairn.meta.v1.ShardPartition
-	17, // 15: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
-	22, // 16: cairn.meta.v1.ShardFloor.position:type_name -> cairn.meta.v1.ShardPosition
-	18, // 17: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
-	18, // 18: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
-	22, // 19: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
-	56, // 20: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	22, // 21: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
-	22, // 22: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
-	24, // 23: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
-	5,  // 24: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
-	27, // 25: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
-	26, // 26: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	58, // 27: cairn.meta.v1.NodeLoad.store:type_name -> cairn.meta.v1.Pool
-	59, // 28: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
-	60, // 29: cairn.meta.v1.NodeLoad.writes:type_name -> cairn.meta.v1.Traffic
-	29, // 30: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	31, // 31: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	61, // 32: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	32, // 33: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	25, // 34: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	34, // 35: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	62, // 36: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	29, // 37: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	31, // 38: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	32, // 39: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
-	6,  // 40: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	35, // 41: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	35, // 42: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	35, // 43: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
-	35, // 44: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
-	35, // 45: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
-	36, // 46: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	37, // 47: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	39, // 48: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	55, // 49: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
-	36, // 50: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	18, // 51: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
-	7,  // 52: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	8,  // 53: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	63, // 54: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	64, // 55: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
-	65, // 56: cairn.meta.v1.Operation.scheduled:type_name -> cairn.meta.v1.Scheduled
-	14, // 57: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	43, // 58: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	42, // 59: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	9,  // 60: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	14, // 61: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	45, // 62: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	11, // 63: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	10, // 64: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	4,  // 65: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	46, // 66: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
-	50, // 67: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
-	12, // 68: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
-	25, // 69: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	54, // 70: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	71, // [71:71] is the sub-list for method output_type
-	71, // [71:71] is the sub-list for method input_type
-	71, // [71:71] is the sub-list for extension type_name
-	71, // [71:71] is the sub-list for extension extendee
-	0,  // [0:71] is the sub-list for field type_name
+	18, // 15: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
+	16, // 16: cairn.meta.v1.ShardSettings.rediscovery:type_name -> cairn.meta.v1.ShardRediscovery
+	23, // 17: cairn.meta.v1.ShardFloor.position:type_name -> cairn.meta.v1.ShardPosition
+	19, // 18: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
+	19, // 19: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
+	23, // 20: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
+	60, // 21: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	23, // 22: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
+	23, // 23: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
+	25, // 24: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
+	5,  // 25: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
+	28, // 26: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
+	27, // 27: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
+	62, // 28: cairn.meta.v1.NodeLoad.store:type_name -> cairn.meta.v1.Pool
+	63, // 29: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
+	64, // 30: cairn.meta.v1.NodeLoad.writes:type_name -> cairn.meta.v1.Traffic
+	30, // 31: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	32, // 32: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	65, // 33: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	33, // 34: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	26, // 35: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	35, // 36: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	66, // 37: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	30, // 38: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	32, // 39: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	33, // 40: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	6,  // 41: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	36, // 42: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	36, // 43: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	36, // 44: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	36, // 45: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	36, // 46: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	37, // 47: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	38, // 48: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	40, // 49: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	59, // 50: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	37, // 51: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	19, // 52: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
+	7,  // 53: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	8,  // 54: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	67, // 55: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	68, // 56: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	69, // 57: cairn.meta.v1.Operation.scheduled:type_name -> cairn.meta.v1.Scheduled
+	14, // 58: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 59: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	43, // 60: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	9,  // 61: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	14, // 62: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	49, // 63: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	46, // 64: cairn.meta.v1.KeyspaceRecord.rediscovery:type_name -> cairn.meta.v1.Rediscovery
+	47, // 65: cairn.meta.v1.Rediscovery.machines:type_name -> cairn.meta.v1.FormerMachine
+	48, // 66: cairn.meta.v1.Rediscovery.shards:type_name -> cairn.meta.v1.RestoredShard
+	11, // 67: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	10, // 68: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	4,  // 69: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
+	50, // 70: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
+	54, // 71: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
+	12, // 72: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
+	26, // 73: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	58, // 74: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	75, // [75:75] is the sub-list for method output_type
+	75, // [75:75] is the sub-list for method input_type
+	75, // [75:75] is the sub-list for extension type_name
+	75, // [75:75] is the sub-list for extension extendee
+	0,  // [0:75] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -5597,14 +5943,14 @@ func file_api_metapb_meta_proto_init() {
 	file_api_metapb_rollout_proto_init()
 	file_api_metapb_scheduled_proto_init()
 	file_api_metapb_vitals_proto_init()
-	file_api_metapb_meta_proto_msgTypes[23].OneofWrappers = []any{}
+	file_api_metapb_meta_proto_msgTypes[24].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
 			NumEnums:      13,
-			NumMessages:   43,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

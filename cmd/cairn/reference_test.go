@@ -216,7 +216,7 @@ func exitCodeReference(root *cobra.Command) string {
 // metricSections assigns each metric to the first section whose pattern matches its name.
 var metricSections = []struct{ title, pattern string }{
 	{"This node", `^cairn_(build|node|certificates?|clock|cpu|memory|timer|log|events)_`},
-	{"The cluster", `^cairn_(nodes|health|heartbeats|peer|failovers|leases|problems|last_drill)`},
+	{"The cluster", `^cairn_(nodes|health|heartbeats|peer|failovers|leases|problems|last_drill|scheduled_snapshot)`},
 	{"Promises", `^cairn_promise_`},
 	{"Shards of your database", `^cairn_shard_`},
 	{"Requests and client leases", `^cairn_(keyspace|put|requests?|responses?|client)_|^grpc_`},
@@ -242,6 +242,7 @@ func metricReference(t *testing.T) string {
 			Problems:    map[clusterpb.ProblemKind]int{},
 			Promises:    []*clusterpb.Promise{{}},
 			Drills:      []diagnosis.LastDrill{{Result: &metapb.DrillResult{}}},
+			Snapshots:   server.ScheduledSnapshots{Active: true},
 			GroupShards: map[string]uint32{"orders": 1},
 		},
 	}

@@ -20,7 +20,8 @@ func newShardGroup(e cli.Env) *cobra.Command {
 		Long: `Create, list and drop groups of a database's shards. Cairn decides which nodes hold the copies of each
 shard and which copy leads. The data stays in your database, which implements the Go package shard.`,
 	}
-	c.AddCommand(newShardGroupCreate(e), newShardGroupLs(e), newShardGroupShow(e), newShardGroupDrop(e))
+	c.AddCommand(newShardGroupCreate(e), newShardGroupLs(e), newShardGroupShow(e), newShardGroupDrop(e),
+		newShardGroupRediscover(e))
 	return c
 }
 

@@ -73,6 +73,9 @@ func newShardGroupCreate(e cli.Env) *cobra.Command {
 	flags := addGroupFlags(c)
 	wait := c.Flags().Bool("wait", false,
 		"return only when every shard serves clients, and the group keeps its promise")
+	rediscover := c.Flags().Bool("rediscover", false,
+		"the databases have copies from a lost cluster: create no shards, and wait for cairn shard-group rediscover")
+	c.MarkFlagsMutuallyExclusive("wait", "rediscover")
 	dry := dryRunFlag(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		group, groupProblems := provision.NewGroup(flags)
@@ -91,6 +94,7 @@ func newShardGroupCreate(e cli.Env) *cobra.Command {
 			Placement:  placement,
 			DryRun:     *dry,
 			Storage:    flags.Storage,
+			Rediscover: *rediscover,
 		})
 		if err != nil {
 			return err

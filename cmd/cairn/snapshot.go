@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/hex"
 	"errors"
@@ -9,41 +10,51 @@ import (
 	"os"
 	"strings"
 
+	"filippo.io/age"
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/node/maintenance"
+	"github.com/cairndb/cairn/node/security/authn"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// newSnapshot returns the commands for snapshots of client data.
+// newSnapshot returns the commands for snapshots.
 func newSnapshot(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "snapshot",
-		Short: "Back up client data, and restore it into a new cluster",
-		Long: `Back up client data to a file, and restore it into a new cluster. A snapshot contains all keyspaces,
-each at one revision, with their leases and their history since the last compaction. It does not contain the
-cluster's nodes, policies and operations.`,
+		Short: "Back up the cluster, and restore it into a new one",
+		Long: `Back up the cluster to a file, and restore it into a new cluster. A complete snapshot is encrypted.
+It has all keyspaces, users, policies, documents, secrets, CAs and shard groups, but not the data of your
+databases. The policy snapshots saves one on a schedule.`,
 	}
-	c.AddCommand(newSnapshotSave(e), newSnapshotStatus(e), newSnapshotRestore(e), newSnapshotConvert(e))
+	c.AddCommand(newSnapshotKeygen(e), newSnapshotSave(e), newSnapshotStatus(e), newSnapshotRestore(e),
+		newSnapshotConvert(e))
 	return c
 }
 
 func newSnapshotSave(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "save FILE",
-		Short: "Save a snapshot of all client data",
-		Long: `Save a snapshot of all client data. The cluster continues to serve clients. FILE appears when the
-snapshot is complete, verified and synced to disk. etcdctl snapshot save writes the same format. A snapshot
-does not contain shard groups: back up your database with its own tools.
+		Short: "Save a snapshot of the cluster",
+		Long: `Save a snapshot of the cluster, which continues to serve clients. FILE appears when the snapshot has been
+verified and synced to disk.
+
+The snapshot is complete, and encrypted for --recipient, or else for the policy snapshot_recipients. Without a
+recipient, or with --keys-only, it has only the keys of clients, and is not encrypted. etcdctl snapshot save
+writes such a file too.
 
 If ranges have no quorum, you can still save the replicas of one node: with --local those of the node at
---host, or with --store those of a stopped node. Such a snapshot may lack the newest writes. It records how
-current each replica was.`,
+--host, or with --store those of a stopped node. Such a snapshot has only keys, and may lack the newest writes.
+It records how current each replica was.`,
 		Example: `  cairn snapshot save /backup/monday.snap
+  cairn snapshot save /backup/monday.snap --recipient $(cairn snapshot keygen snapshot.key)
   cairn snapshot save /backup/n1.snap --local --host /var/lib/cairn
   cairn snapshot save /backup/n1.snap --store /var/lib/cairn`,
 		Args: cobra.ExactArgs(1),
@@ -53,7 +64,10 @@ current each replica was.`,
 		"save only the replicas of the node at --host, without a quorum; they may be stale")
 	dir := c.Flags().String("store", "",
 		"save only the replicas of the stopped node whose store is in `DIR`; they may be stale")
-	c.MarkFlagsMutuallyExclusive("local", "store")
+	recipients := c.Flags().StringSlice("recipient", nil,
+		"encrypt for these public `KEYS`, instead of those in the policy snapshot_recipients")
+	keysOnly := c.Flags().Bool("keys-only", false, "save only the keys of clients, without encryption")
+	c.MarkFlagsMutuallyExclusive("local", "store", "recipient", "keys-only")
 	c.MarkFlagsMutuallyExclusive("host", "store")
 	output := addOutputFlag(c)
 	c.RunE = func(c *cobra.Command, args []string) error {
@@ -61,22 +75,22 @@ current each replica was.`,
 		if err != nil {
 			return err
 		}
-		source := snapshotSource{host}
-		write := source.snapshot
+		ctx, source := c.Context(), snapshotSource{host}
+		var contents *maintenance.Contents
 		switch {
 		case *local:
-			write = source.localSnapshot
+			contents, err = saveSnapshot(ctx, args[0], source.localSnapshot)
 		case *dir != "":
-			write = func(ctx context.Context, w io.Writer) error {
+			contents, err = saveSnapshot(ctx, args[0], func(ctx context.Context, w io.Writer) error {
 				return maintenance.SaveStopped(ctx, *dir, cli.Version, w)
-			}
+			})
+		case *keysOnly:
+			contents, err = saveSnapshot(ctx, args[0], source.snapshot)
+		default:
+			contents, err = source.saveCluster(ctx, args[0], *recipients, e.Err)
 		}
-		contents, err := saveSnapshot(c.Context(), args[0], write)
 		if err != nil {
 			return err
-		}
-		if !*local && *dir == "" {
-			source.warnOfShardGroups(c.Context(), e.Err)
 		}
 		return out.snapshotContents(args[0], contents)
 	}
@@ -86,32 +100,62 @@ current each replica was.`,
 // snapshotSource is a running node from which cairn snapshot save reads.
 type snapshotSource struct{ host *cli.Host }
 
-// warnOfShardGroups warns that a snapshot omits shard groups, so that users do not mistake it for a backup of their
-// database.
-func (s snapshotSource) warnOfShardGroups(ctx context.Context, w io.Writer) {
+// saveCluster saves a complete snapshot. If neither the caller nor the policy has a recipient, it saves only the keys,
+// and writes a warning.
+func (s snapshotSource) saveCluster(
+	ctx context.Context, path string, recipients []string, warnings io.Writer,
+) (*maintenance.Contents, error) {
 	conn, err := s.host.Dial()
 	if err != nil {
-		return
+		return nil, err
 	}
 	defer func() { _ = conn.Close() }()
-	ctx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
-	defer cancel()
-	// Ignore errors, because the snapshot is valid without the warning.
-	if names, _ := listShardGroups(ctx, clusterpb.NewClusterClient(conn)); len(names) > 0 {
-		fmt.Fprintf(w, "the snapshot does not contain the shard groups %s: back up your database with its own tools\n",
-			strings.Join(names, ", "))
+	if len(recipients) == 0 {
+		policy, err := clusterpb.NewClusterClient(conn).GetPolicy(ctx, &clusterpb.GetPolicyRequest{})
+		if err != nil && status.Code(err) != codes.PermissionDenied { // the save then names the role that it needs
+			return nil, s.suggestLocal(s.host.Explain("snapshot save", err))
+		}
+		recipients = policy.GetEffective().GetCluster().GetSnapshotRecipients()
 	}
+	if len(recipients) == 0 {
+		contents, err := saveSnapshot(ctx, path, s.snapshot)
+		if err == nil {
+			fmt.Fprintln(warnings, "warning: the snapshot has only keys, and no users, policies, documents, secrets "+
+				"or shard groups: for a complete one, see cairn snapshot keygen --help")
+		}
+		return contents, err
+	}
+	verifier, err := age.GenerateX25519Identity() // lets this command read the file, and is then discarded
+	if err != nil {
+		return nil, err
+	}
+	req := &clusterpb.SaveClusterRequest{Recipients: append(recipients, verifier.Recipient().String())}
+	return saveSnapshot(ctx, path, func(ctx context.Context, w io.Writer) error {
+		stream, err := clusterpb.NewRecoveryClient(conn).SaveCluster(ctx, req)
+		return s.suggestLocal(s.receive(w, stream, err, func() ([]byte, error) {
+			resp, err := stream.Recv()
+			return resp.GetChunk(), err
+		}))
+	}, verifier)
+}
+
+// suggestLocal adds advice to an error if the command has been waiting for a quorum.
+func (s snapshotSource) suggestLocal(err error) error {
+	if err != nil && s.host.PrintedNotice() {
+		return fmt.Errorf("%w; to save only the replicas of this node, use --local", err)
+	}
+	return err
 }
 
 // saveSnapshot writes a snapshot to path, if it passes the verification.
 func saveSnapshot(
-	ctx context.Context, path string, write func(context.Context, io.Writer) error,
+	ctx context.Context, path string, write func(context.Context, io.Writer) error, identities ...age.Identity,
 ) (contents *maintenance.Contents, err error) {
 	err = writeSnapshot(path, func(f *os.File) error {
 		if err := write(ctx, f); err != nil {
 			return err
 		}
-		if contents, err = maintenance.Inspect(f.Name()); err != nil {
+		if contents, err = maintenance.Inspect(f.Name(), identities...); err != nil {
 			return fmt.Errorf("verify %s: %w", f.Name(), err)
 		}
 		return nil
@@ -119,7 +163,7 @@ func saveSnapshot(
 	return contents, err
 }
 
-// snapshot reads a snapshot of the whole cluster from the node.
+// snapshot reads the keys of the whole cluster from the node.
 func (s snapshotSource) snapshot(ctx context.Context, w io.Writer) error {
 	conn, err := s.host.Dial()
 	if err != nil {
@@ -131,10 +175,7 @@ func (s snapshotSource) snapshot(ctx context.Context, w io.Writer) error {
 		resp, err := stream.Recv()
 		return resp.GetBlob(), err
 	})
-	if err != nil && s.host.PrintedNotice() {
-		err = fmt.Errorf("%w; to save only the replicas of this node, use --local", err)
-	}
-	return err
+	return s.suggestLocal(err)
 }
 
 // localSnapshot reads a snapshot of the node's own replicas.
@@ -175,16 +216,21 @@ func newSnapshotStatus(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:     "status FILE",
 		Short:   "Verify a snapshot, and show its contents",
-		Example: `  cairn snapshot status /backup/monday.snap -o json`,
+		Example: `  cairn snapshot status /backup/monday.snap --identity snapshot.key -o json`,
 		Args:    cobra.ExactArgs(1),
 	}
+	identity := addIdentityFlag(c)
 	output := addOutputFlag(c)
 	c.RunE = func(_ *cobra.Command, args []string) error {
 		out, err := output.printer(e)
 		if err != nil {
 			return err
 		}
-		contents, err := maintenance.Inspect(args[0])
+		identities, err := identity.read()
+		if err != nil {
+			return err
+		}
+		contents, err := maintenance.Inspect(args[0], identities...)
 		if err != nil {
 			return fmt.Errorf("%s: %w", args[0], err)
 		}
@@ -200,13 +246,14 @@ func newSnapshotRestore(e cli.Env) *cobra.Command {
 		Long: `Create the store of a new cluster's first node from a snapshot. Start this node with the new store, and
 without cairn init. Then start other nodes with empty stores and --join; they get replicas automatically.
 
-The new cluster is independent of the old one. Do not let the same clients use both. A snapshot holds no
-users, roles, passwords or configuration documents: create them again.`,
-		Example: `  cairn snapshot restore /backup/monday.snap --store /var/lib/cairn
+Stop all nodes of the old cluster first. A complete snapshot brings back everything else, and always skips the
+revisions that the old cluster may have used. Its shard groups wait for cairn shard-group rediscover.`,
+		Example: `  cairn snapshot restore /backup/monday.snap --identity snapshot.key --store /var/lib/cairn
   cairn start --store /var/lib/cairn --advertise 10.0.0.1:7400`,
 		Args: cobra.ExactArgs(1),
 	}
-	cfg := maintenance.RestoreConfig{}
+	cfg := maintenance.RestoreConfig{CreateKeys: authn.CreateKeys}
+	identity := addIdentityFlag(c)
 	c.Flags().StringVar(&cfg.Dir, "store", "", "`DIR` of the new store, which must be empty or not exist (required)")
 	c.Flags().Int64Var(&cfg.BumpRevision, "bump-revision", 0,
 		"increase the revisions by `N`, so that they exceed any that clients of the old cluster have seen; sharded "+
@@ -224,6 +271,10 @@ users, roles, passwords or configuration documents: create them again.`,
 		if err := cfg.Validate(); err != nil {
 			return &cli.UsageError{Problems: cli.Flatten(err)}
 		}
+		cfg.Identities, err = identity.read()
+		if err != nil {
+			return err
+		}
 		restored, err := maintenance.Restore(cfg)
 		if err != nil {
 			return fmt.Errorf("restore %s: %w", args[0], err)
@@ -234,10 +285,16 @@ users, roles, passwords or configuration documents: create them again.`,
 			"store":      cfg.Dir,
 			"cluster_id": fmt.Sprintf("%x", restored.ClusterID),
 			"keyspaces":  keyspaces,
+			"groups":     restored.File.Groups(),
+		}
+		var next strings.Builder
+		for _, group := range restored.File.Groups() {
+			fmt.Fprintf(&next, "when all machines of %s have joined, run cairn shard-group rediscover %[1]s\n", group)
 		}
 		return out.Value(view,
-			"restored %s into new cluster %x: start its first node with cairn start --store %s --advertise HOST:PORT\n",
-			cli.Plural(keyspaces, "keyspace", "keyspaces"), restored.ClusterID, cfg.Dir)
+			"restored %s into new cluster %x: start its first node with cairn start --store %s "+
+				"--advertise HOST:PORT\n%s",
+			cli.Plural(keyspaces, "keyspace", "keyspaces"), restored.ClusterID, cfg.Dir, &next)
 	}
 	return c
 }
@@ -272,6 +329,10 @@ type snapshotView struct {
 	// OnlyNode is set if the snapshot was read from that one node, without a quorum. Such a snapshot may be stale.
 	OnlyNode  uint64         `json:"only_node,omitempty"`
 	Keyspaces []snapshotPart `json:"keyspaces"`
+	// Complete is set if the snapshot has Cairn's own records. Records counts them by kind.
+	Complete bool           `json:"complete"`
+	Groups   []string       `json:"groups,omitempty"`
+	Records  map[string]int `json:"records,omitempty"`
 }
 
 type snapshotPart struct {
@@ -303,6 +364,9 @@ func (p printer) snapshotContents(file string, c *maintenance.Contents) error {
 		ClusterID: fmt.Sprintf("%x", c.Beginning.ClusterId),
 		Taken:     timeString(c.Beginning.TakenUnixMicros),
 		OnlyNode:  c.Beginning.OnlyNode,
+		Complete:  c.IsComplete(),
+		Groups:    c.Groups(),
+		Records:   c.CountRecords(),
 	}
 	rows := [][]string{{"KEYSPACE", "KIND", "REVISION", "COMPACTED", "KEYS", "VERSIONS", "LEASES"}}
 	for _, k := range c.Keyspaces {
@@ -337,10 +401,30 @@ func (p printer) snapshotContents(file string, c *maintenance.Contents) error {
 			return err
 		}
 	}
-	if err := p.Rows(v, rows); err != nil || p.JSON || v.OnlyNode == 0 {
+	switch err := p.Rows(v, rows); {
+	case err != nil || p.JSON:
+		return err
+	case v.Complete:
+		return p.snapshotRecords(&v)
+	case v.OnlyNode != 0:
+		return p.snapshotReplicas(&v)
+	}
+	return nil
+}
+
+// snapshotRecords describes what a complete snapshot has besides keys. It leaves out the counters.
+func (p printer) snapshotRecords(v *snapshotView) error {
+	groups := cmp.Or(strings.Join(v.Groups, ", "), "none")
+	if _, err := fmt.Fprintf(p.Writer, "\nThe snapshot is complete. Shard groups: %s\n", groups); err != nil {
 		return err
 	}
-	return p.snapshotReplicas(&v)
+	rows := [][]string{{"RECORDS", "COUNT"}}
+	for _, kind := range sysrecords.Kinds() {
+		if count := v.Records[kind.Name]; count > 0 && kind.Fate != sysrecords.Counted {
+			rows = append(rows, []string{kind.Name, fmt.Sprint(count)})
+		}
+	}
+	return p.Rows(nil, rows)
 }
 
 // snapshotReplicas describes a snapshot that was taken without a quorum. It prints the applied index of each replica,

@@ -33,7 +33,9 @@ type Beginning struct {
 	ClusterCreatedUnixMicros int64                  `protobuf:"varint,3,opt,name=cluster_created_unix_micros,json=clusterCreatedUnixMicros,proto3" json:"cluster_created_unix_micros,omitempty"` // origin of the revisions of sharded keyspaces
 	TakenUnixMicros          int64                  `protobuf:"varint,4,opt,name=taken_unix_micros,json=takenUnixMicros,proto3" json:"taken_unix_micros,omitempty"`
 	// Set if the snapshot was read from the store of this one node, without a quorum. It may lack the newest writes.
-	OnlyNode      uint64 `protobuf:"varint,5,opt,name=only_node,json=onlyNode,proto3" json:"only_node,omitempty"`
+	OnlyNode uint64 `protobuf:"varint,5,opt,name=only_node,json=onlyNode,proto3" json:"only_node,omitempty"`
+	// Set in a complete snapshot, which has blocks of Records: the private X25519 key for which the keys in those records are sealed.
+	SealKey       []byte `protobuf:"bytes,6,opt,name=seal_key,json=sealKey,proto3" json:"seal_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -103,6 +105,215 @@ func (x *Beginning) GetOnlyNode() uint64 {
 	return 0
 }
 
+func (x *Beginning) GetSealKey() []byte {
+	if x != nil {
+		return x.SealKey
+	}
+	return nil
+}
+
+// Records is a block of records of `sys`.
+type Records struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Records       []*Record              `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Records) Reset() {
+	*x = Records{}
+	mi := &file_internal_kvpb_archive_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Records) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Records) ProtoMessage() {}
+
+func (x *Records) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_archive_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Records.ProtoReflect.Descriptor instead.
+func (*Records) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Records) GetRecords() []*Record {
+	if x != nil {
+		return x.Records
+	}
+	return nil
+}
+
+type Record struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Record) Reset() {
+	*x = Record{}
+	mi := &file_internal_kvpb_archive_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Record) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Record) ProtoMessage() {}
+
+func (x *Record) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_archive_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Record.ProtoReflect.Descriptor instead.
+func (*Record) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Record) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *Record) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+// ResealRequest asks a node to seal the key in a record of `sys` for a snapshot.
+type ResealRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`                        // of the record
+	Revision      int64                  `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`             // at which the node reads the record
+	SealKey       []byte                 `protobuf:"bytes,3,opt,name=seal_key,json=sealKey,proto3" json:"seal_key,omitempty"` // the public key of Beginning.seal_key
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResealRequest) Reset() {
+	*x = ResealRequest{}
+	mi := &file_internal_kvpb_archive_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResealRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResealRequest) ProtoMessage() {}
+
+func (x *ResealRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_archive_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResealRequest.ProtoReflect.Descriptor instead.
+func (*ResealRequest) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ResealRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *ResealRequest) GetRevision() int64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *ResealRequest) GetSealKey() []byte {
+	if x != nil {
+		return x.SealKey
+	}
+	return nil
+}
+
+type ResealResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Value         []byte                 `protobuf:"bytes,1,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResealResponse) Reset() {
+	*x = ResealResponse{}
+	mi := &file_internal_kvpb_archive_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResealResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResealResponse) ProtoMessage() {}
+
+func (x *ResealResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_archive_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResealResponse.ProtoReflect.Descriptor instead.
+func (*ResealResponse) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *ResealResponse) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
 // Keyspace is the block before the leases and versions of a keyspace.
 type Keyspace struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -120,7 +331,7 @@ type Keyspace struct {
 
 func (x *Keyspace) Reset() {
 	*x = Keyspace{}
-	mi := &file_internal_kvpb_archive_proto_msgTypes[1]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -132,7 +343,7 @@ func (x *Keyspace) String() string {
 func (*Keyspace) ProtoMessage() {}
 
 func (x *Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_archive_proto_msgTypes[1]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -145,7 +356,7 @@ func (x *Keyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Keyspace.ProtoReflect.Descriptor instead.
 func (*Keyspace) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{1}
+	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Keyspace) GetName() string {
@@ -211,7 +422,7 @@ type ReplicaCopy struct {
 
 func (x *ReplicaCopy) Reset() {
 	*x = ReplicaCopy{}
-	mi := &file_internal_kvpb_archive_proto_msgTypes[2]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -223,7 +434,7 @@ func (x *ReplicaCopy) String() string {
 func (*ReplicaCopy) ProtoMessage() {}
 
 func (x *ReplicaCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_archive_proto_msgTypes[2]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -236,7 +447,7 @@ func (x *ReplicaCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaCopy.ProtoReflect.Descriptor instead.
 func (*ReplicaCopy) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{2}
+	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ReplicaCopy) GetRangeId() uint64 {
@@ -286,7 +497,7 @@ type KeyspaceEnd struct {
 
 func (x *KeyspaceEnd) Reset() {
 	*x = KeyspaceEnd{}
-	mi := &file_internal_kvpb_archive_proto_msgTypes[3]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -298,7 +509,7 @@ func (x *KeyspaceEnd) String() string {
 func (*KeyspaceEnd) ProtoMessage() {}
 
 func (x *KeyspaceEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_archive_proto_msgTypes[3]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -311,7 +522,7 @@ func (x *KeyspaceEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceEnd.ProtoReflect.Descriptor instead.
 func (*KeyspaceEnd) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{3}
+	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *KeyspaceEnd) GetCompacted() int64 {
@@ -345,7 +556,7 @@ type Leases struct {
 
 func (x *Leases) Reset() {
 	*x = Leases{}
-	mi := &file_internal_kvpb_archive_proto_msgTypes[4]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -357,7 +568,7 @@ func (x *Leases) String() string {
 func (*Leases) ProtoMessage() {}
 
 func (x *Leases) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_archive_proto_msgTypes[4]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -370,7 +581,7 @@ func (x *Leases) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leases.ProtoReflect.Descriptor instead.
 func (*Leases) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{4}
+	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Leases) GetLeases() []*LeaseRecord {
@@ -392,7 +603,7 @@ type Ending struct {
 
 func (x *Ending) Reset() {
 	*x = Ending{}
-	mi := &file_internal_kvpb_archive_proto_msgTypes[5]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -404,7 +615,7 @@ func (x *Ending) String() string {
 func (*Ending) ProtoMessage() {}
 
 func (x *Ending) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_archive_proto_msgTypes[5]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -417,7 +628,7 @@ func (x *Ending) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ending.ProtoReflect.Descriptor instead.
 func (*Ending) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{5}
+	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Ending) GetKeyspaces() uint64 {
@@ -457,7 +668,7 @@ type ExportRequest struct {
 
 func (x *ExportRequest) Reset() {
 	*x = ExportRequest{}
-	mi := &file_internal_kvpb_archive_proto_msgTypes[6]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -469,7 +680,7 @@ func (x *ExportRequest) String() string {
 func (*ExportRequest) ProtoMessage() {}
 
 func (x *ExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_archive_proto_msgTypes[6]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -482,7 +693,7 @@ func (x *ExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
 func (*ExportRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{6}
+	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ExportRequest) GetRevision() int64 {
@@ -544,7 +755,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_internal_kvpb_archive_proto_msgTypes[7]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -556,7 +767,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_archive_proto_msgTypes[7]
+	mi := &file_internal_kvpb_archive_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -569,7 +780,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{7}
+	return file_internal_kvpb_archive_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ExportResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -639,14 +850,26 @@ var File_internal_kvpb_archive_proto protoreflect.FileDescriptor
 
 const file_internal_kvpb_archive_proto_rawDesc = "" +
 	"\n" +
-	"\x1binternal/kvpb/archive.proto\x12\x10cairn.archive.v1\x1a\x1binternal/kvpb/command.proto\x1a\x15api/metapb/meta.proto\x1a\x19internal/kvpb/range.proto\"\xca\x01\n" +
+	"\x1binternal/kvpb/archive.proto\x12\x10cairn.archive.v1\x1a\x1binternal/kvpb/command.proto\x1a\x15api/metapb/meta.proto\x1a\x19internal/kvpb/range.proto\"\xe5\x01\n" +
 	"\tBeginning\x12\x16\n" +
 	"\x06writer\x18\x01 \x01(\tR\x06writer\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\x04R\tclusterId\x12=\n" +
 	"\x1bcluster_created_unix_micros\x18\x03 \x01(\x03R\x18clusterCreatedUnixMicros\x12*\n" +
 	"\x11taken_unix_micros\x18\x04 \x01(\x03R\x0ftakenUnixMicros\x12\x1b\n" +
-	"\tonly_node\x18\x05 \x01(\x04R\bonlyNode\"\x8e\x02\n" +
+	"\tonly_node\x18\x05 \x01(\x04R\bonlyNode\x12\x19\n" +
+	"\bseal_key\x18\x06 \x01(\fR\asealKey\"=\n" +
+	"\aRecords\x122\n" +
+	"\arecords\x18\x01 \x03(\v2\x18.cairn.archive.v1.RecordR\arecords\"0\n" +
+	"\x06Record\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\"X\n" +
+	"\rResealRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x1a\n" +
+	"\brevision\x18\x02 \x01(\x03R\brevision\x12\x19\n" +
+	"\bseal_key\x18\x03 \x01(\fR\asealKey\"&\n" +
+	"\x0eResealResponse\x12\x14\n" +
+	"\x05value\x18\x01 \x01(\fR\x05value\"\x8e\x02\n" +
 	"\bKeyspace\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06single\x18\x02 \x01(\bR\x06single\x12\x1a\n" +
@@ -709,34 +932,39 @@ func file_internal_kvpb_archive_proto_rawDescGZIP() []byte {
 	return file_internal_kvpb_archive_proto_rawDescData
 }
 
-var file_internal_kvpb_archive_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_internal_kvpb_archive_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_internal_kvpb_archive_proto_goTypes = []any{
 	(*Beginning)(nil),              // 0: cairn.archive.v1.Beginning
-	(*Keyspace)(nil),               // 1: cairn.archive.v1.Keyspace
-	(*ReplicaCopy)(nil),            // 2: cairn.archive.v1.ReplicaCopy
-	(*KeyspaceEnd)(nil),            // 3: cairn.archive.v1.KeyspaceEnd
-	(*Leases)(nil),                 // 4: cairn.archive.v1.Leases
-	(*Ending)(nil),                 // 5: cairn.archive.v1.Ending
-	(*ExportRequest)(nil),          // 6: cairn.archive.v1.ExportRequest
-	(*ExportResponse)(nil),         // 7: cairn.archive.v1.ExportResponse
-	(metapb.Conversion)(0),         // 8: cairn.meta.v1.Conversion
-	(*LeaseRecord)(nil),            // 9: cairn.kv.v1.LeaseRecord
-	(*VersionPosition)(nil),        // 10: cairn.range.v1.VersionPosition
-	(*metapb.RangeDescriptor)(nil), // 11: cairn.meta.v1.RangeDescriptor
+	(*Records)(nil),                // 1: cairn.archive.v1.Records
+	(*Record)(nil),                 // 2: cairn.archive.v1.Record
+	(*ResealRequest)(nil),          // 3: cairn.archive.v1.ResealRequest
+	(*ResealResponse)(nil),         // 4: cairn.archive.v1.ResealResponse
+	(*Keyspace)(nil),               // 5: cairn.archive.v1.Keyspace
+	(*ReplicaCopy)(nil),            // 6: cairn.archive.v1.ReplicaCopy
+	(*KeyspaceEnd)(nil),            // 7: cairn.archive.v1.KeyspaceEnd
+	(*Leases)(nil),                 // 8: cairn.archive.v1.Leases
+	(*Ending)(nil),                 // 9: cairn.archive.v1.Ending
+	(*ExportRequest)(nil),          // 10: cairn.archive.v1.ExportRequest
+	(*ExportResponse)(nil),         // 11: cairn.archive.v1.ExportResponse
+	(metapb.Conversion)(0),         // 12: cairn.meta.v1.Conversion
+	(*LeaseRecord)(nil),            // 13: cairn.kv.v1.LeaseRecord
+	(*VersionPosition)(nil),        // 14: cairn.range.v1.VersionPosition
+	(*metapb.RangeDescriptor)(nil), // 15: cairn.meta.v1.RangeDescriptor
 }
 var file_internal_kvpb_archive_proto_depIdxs = []int32{
-	2,  // 0: cairn.archive.v1.Keyspace.replicas:type_name -> cairn.archive.v1.ReplicaCopy
-	8,  // 1: cairn.archive.v1.Keyspace.conversion:type_name -> cairn.meta.v1.Conversion
-	9,  // 2: cairn.archive.v1.Leases.leases:type_name -> cairn.kv.v1.LeaseRecord
-	10, // 3: cairn.archive.v1.ExportRequest.after:type_name -> cairn.range.v1.VersionPosition
-	11, // 4: cairn.archive.v1.ExportResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	10, // 5: cairn.archive.v1.ExportResponse.reached:type_name -> cairn.range.v1.VersionPosition
-	9,  // 6: cairn.archive.v1.ExportResponse.leases:type_name -> cairn.kv.v1.LeaseRecord
-	7,  // [7:7] is the sub-list for method output_type
-	7,  // [7:7] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	2,  // 0: cairn.archive.v1.Records.records:type_name -> cairn.archive.v1.Record
+	6,  // 1: cairn.archive.v1.Keyspace.replicas:type_name -> cairn.archive.v1.ReplicaCopy
+	12, // 2: cairn.archive.v1.Keyspace.conversion:type_name -> cairn.meta.v1.Conversion
+	13, // 3: cairn.archive.v1.Leases.leases:type_name -> cairn.kv.v1.LeaseRecord
+	14, // 4: cairn.archive.v1.ExportRequest.after:type_name -> cairn.range.v1.VersionPosition
+	15, // 5: cairn.archive.v1.ExportResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	14, // 6: cairn.archive.v1.ExportResponse.reached:type_name -> cairn.range.v1.VersionPosition
+	13, // 7: cairn.archive.v1.ExportResponse.leases:type_name -> cairn.kv.v1.LeaseRecord
+	8,  // [8:8] is the sub-list for method output_type
+	8,  // [8:8] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_internal_kvpb_archive_proto_init() }
@@ -752,7 +980,7 @@ func file_internal_kvpb_archive_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_kvpb_archive_proto_rawDesc), len(file_internal_kvpb_archive_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -2849,11 +2849,99 @@ func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
 	return nil
 }
 
+type ListUnclaimedRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListUnclaimedRequest) Reset() {
+	*x = ListUnclaimedRequest{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListUnclaimedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListUnclaimedRequest) ProtoMessage() {}
+
+func (x *ListUnclaimedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListUnclaimedRequest.ProtoReflect.Descriptor instead.
+func (*ListUnclaimedRequest) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{55}
+}
+
+func (x *ListUnclaimedRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+type ListUnclaimedResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Copies        []*clusterpb.FoundCopy `protobuf:"bytes,1,rep,name=copies,proto3" json:"copies,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListUnclaimedResponse) Reset() {
+	*x = ListUnclaimedResponse{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListUnclaimedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListUnclaimedResponse) ProtoMessage() {}
+
+func (x *ListUnclaimedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListUnclaimedResponse.ProtoReflect.Descriptor instead.
+func (*ListUnclaimedResponse) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *ListUnclaimedResponse) GetCopies() []*clusterpb.FoundCopy {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
+}
+
 var File_internal_nodepb_node_proto protoreflect.FileDescriptor
 
 const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\n" +
-	"\x1ainternal/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1binternal/kvpb/archive.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\x1a\x17api/metapb/vitals.proto\x1a\x19internal/kvpb/range.proto\"\x12\n" +
+	"\x1ainternal/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1binternal/kvpb/archive.proto\x1a\x1capi/clusterpb/recovery.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\x1a\x17api/metapb/vitals.proto\x1a\x19internal/kvpb/range.proto\"\x12\n" +
 	"\x10ReadClockRequest\"b\n" +
 	"\x11ReadClockResponse\x12\x1f\n" +
 	"\vunix_micros\x18\x01 \x01(\x03R\n" +
@@ -3042,7 +3130,11 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12<\n" +
 	"\vreplacement\x18\x03 \x01(\v2\x1a.cairn.meta.v1.ReplacementR\vreplacement\"Q\n" +
 	"\x0fReplaceResponse\x12>\n" +
-	"\bprogress\x18\x01 \x01(\v2\".cairn.meta.v1.ReplacementProgressR\bprogress2\xba\x01\n" +
+	"\bprogress\x18\x01 \x01(\v2\".cairn.meta.v1.ReplacementProgressR\bprogress\",\n" +
+	"\x14ListUnclaimedRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\"M\n" +
+	"\x15ListUnclaimedResponse\x124\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1c.cairn.recovery.v1.FoundCopyR\x06copies2\xba\x01\n" +
 	"\n" +
 	"Membership\x12U\n" +
 	"\tReadClock\x12\x1f.cairn.node.v1.ReadClockRequest\x1a .cairn.node.v1.ReadClockResponse\"\x05\u0083\x1c\x01\b\x12U\n" +
@@ -3060,14 +3152,16 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\aExplain\x12\x1d.cairn.node.v1.ExplainRequest\x1a\x1e.cairn.node.v1.ExplainResponse\"\x05\u0083\x1c\x01\b\x12I\n" +
 	"\x05Judge\x12\x1b.cairn.node.v1.JudgeRequest\x1a\x1c.cairn.node.v1.JudgeResponse\"\x05\u0083\x1c\x01\b2g\n" +
 	"\x06Leases\x12]\n" +
-	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse\"\x05\u0083\x1c\x01\b2\xa0\x02\n" +
+	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse\"\x05\u0083\x1c\x01\b2\xf4\x02\n" +
 	"\bReplicas\x12T\n" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
-	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b\x12j\n" +
-	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\xf6\v\n" +
+	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
+	"\x06Reseal\x12\x1f.cairn.archive.v1.ResealRequest\x1a .cairn.archive.v1.ResealResponse\"\x05\u0083\x1c\x01\b\x12j\n" +
+	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\xd9\f\n" +
 	"\x06Shards\x12I\n" +
 	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12U\n" +
-	"\tCheckCopy\x12\x1f.cairn.node.v1.CheckCopyRequest\x1a .cairn.node.v1.CheckCopyResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
+	"\tCheckCopy\x12\x1f.cairn.node.v1.CheckCopyRequest\x1a .cairn.node.v1.CheckCopyResponse\"\x05\u0083\x1c\x01\b\x12a\n" +
+	"\rListUnclaimed\x12#.cairn.node.v1.ListUnclaimedRequest\x1a$.cairn.node.v1.ListUnclaimedResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
 	"\x06BackUp\x12\x1c.cairn.node.v1.BackUpRequest\x1a\x1d.cairn.node.v1.BackUpResponse\"\x05\u0083\x1c\x01\b\x12[\n" +
 	"\vListBackups\x12!.cairn.node.v1.ListBackupsRequest\x1a\".cairn.node.v1.ListBackupsResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
 	"\aRebuild\x12\x1d.cairn.node.v1.RebuildRequest\x1a\x1e.cairn.node.v1.RebuildResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
@@ -3099,7 +3193,7 @@ func file_internal_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_internal_nodepb_node_proto_rawDescData
 }
 
-var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_internal_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -3156,139 +3250,149 @@ var file_internal_nodepb_node_proto_goTypes = []any{
 	(*FenceResponse)(nil),                 // 52: cairn.node.v1.FenceResponse
 	(*ReplaceRequest)(nil),                // 53: cairn.node.v1.ReplaceRequest
 	(*ReplaceResponse)(nil),               // 54: cairn.node.v1.ReplaceResponse
-	nil,                                   // 55: cairn.node.v1.CheckCopyResponse.NeedsEntry
-	(*metapb.KeyspaceRecord)(nil),         // 56: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 57: cairn.meta.v1.RangeDescriptor
-	(*kvpb.Assignment)(nil),               // 58: cairn.range.v1.Assignment
-	(*kvpb.Verdicts)(nil),                 // 59: cairn.range.v1.Verdicts
-	(*metapb.Explanation)(nil),            // 60: cairn.meta.v1.Explanation
-	(*metapb.Condition)(nil),              // 61: cairn.meta.v1.Condition
-	(*metapb.ShardPosition)(nil),          // 62: cairn.meta.v1.ShardPosition
-	(*clusterpb.BackUpShardRequest)(nil),  // 63: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 64: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 65: cairn.meta.v1.ShardBackup
-	(*clusterpb.Kept)(nil),                // 66: cairn.cluster.v1.Kept
-	(*clusterpb.Reshard)(nil),             // 67: cairn.cluster.v1.Reshard
-	(*metapb.ShardCut)(nil),               // 68: cairn.meta.v1.ShardCut
-	(metapb.Effect)(0),                    // 69: cairn.meta.v1.Effect
-	(*metapb.Replacement)(nil),            // 70: cairn.meta.v1.Replacement
-	(*metapb.ReplacementProgress)(nil),    // 71: cairn.meta.v1.ReplacementProgress
-	(*metapb.HeartbeatRequest)(nil),       // 72: cairn.meta.v1.HeartbeatRequest
-	(*kvpb.ReportRequest)(nil),            // 73: cairn.range.v1.ReportRequest
-	(*kvpb.ReserveRequest)(nil),           // 74: cairn.range.v1.ReserveRequest
-	(*kvpb.QueryLeasesRequest)(nil),       // 75: cairn.range.v1.QueryLeasesRequest
-	(*kvpb.ChecksumRequest)(nil),          // 76: cairn.range.v1.ChecksumRequest
-	(*kvpb.ExportRequest)(nil),            // 77: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),      // 78: cairn.meta.v1.HeartbeatResponse
-	(*kvpb.AssignResponse)(nil),           // 79: cairn.range.v1.AssignResponse
-	(*kvpb.ReportResponse)(nil),           // 80: cairn.range.v1.ReportResponse
-	(*kvpb.ReserveResponse)(nil),          // 81: cairn.range.v1.ReserveResponse
-	(*kvpb.QueryLeasesResponse)(nil),      // 82: cairn.range.v1.QueryLeasesResponse
-	(*kvpb.ChecksumResponse)(nil),         // 83: cairn.range.v1.ChecksumResponse
-	(*kvpb.ExportResponse)(nil),           // 84: cairn.archive.v1.ExportResponse
+	(*ListUnclaimedRequest)(nil),          // 55: cairn.node.v1.ListUnclaimedRequest
+	(*ListUnclaimedResponse)(nil),         // 56: cairn.node.v1.ListUnclaimedResponse
+	nil,                                   // 57: cairn.node.v1.CheckCopyResponse.NeedsEntry
+	(*metapb.KeyspaceRecord)(nil),         // 58: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 59: cairn.meta.v1.RangeDescriptor
+	(*kvpb.Assignment)(nil),               // 60: cairn.range.v1.Assignment
+	(*kvpb.Verdicts)(nil),                 // 61: cairn.range.v1.Verdicts
+	(*metapb.Explanation)(nil),            // 62: cairn.meta.v1.Explanation
+	(*metapb.Condition)(nil),              // 63: cairn.meta.v1.Condition
+	(*metapb.ShardPosition)(nil),          // 64: cairn.meta.v1.ShardPosition
+	(*clusterpb.BackUpShardRequest)(nil),  // 65: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 66: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 67: cairn.meta.v1.ShardBackup
+	(*clusterpb.Kept)(nil),                // 68: cairn.cluster.v1.Kept
+	(*clusterpb.Reshard)(nil),             // 69: cairn.cluster.v1.Reshard
+	(*metapb.ShardCut)(nil),               // 70: cairn.meta.v1.ShardCut
+	(metapb.Effect)(0),                    // 71: cairn.meta.v1.Effect
+	(*metapb.Replacement)(nil),            // 72: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 73: cairn.meta.v1.ReplacementProgress
+	(*clusterpb.FoundCopy)(nil),           // 74: cairn.recovery.v1.FoundCopy
+	(*metapb.HeartbeatRequest)(nil),       // 75: cairn.meta.v1.HeartbeatRequest
+	(*kvpb.ReportRequest)(nil),            // 76: cairn.range.v1.ReportRequest
+	(*kvpb.ReserveRequest)(nil),           // 77: cairn.range.v1.ReserveRequest
+	(*kvpb.QueryLeasesRequest)(nil),       // 78: cairn.range.v1.QueryLeasesRequest
+	(*kvpb.ChecksumRequest)(nil),          // 79: cairn.range.v1.ChecksumRequest
+	(*kvpb.ExportRequest)(nil),            // 80: cairn.archive.v1.ExportRequest
+	(*kvpb.ResealRequest)(nil),            // 81: cairn.archive.v1.ResealRequest
+	(*metapb.HeartbeatResponse)(nil),      // 82: cairn.meta.v1.HeartbeatResponse
+	(*kvpb.AssignResponse)(nil),           // 83: cairn.range.v1.AssignResponse
+	(*kvpb.ReportResponse)(nil),           // 84: cairn.range.v1.ReportResponse
+	(*kvpb.ReserveResponse)(nil),          // 85: cairn.range.v1.ReserveResponse
+	(*kvpb.QueryLeasesResponse)(nil),      // 86: cairn.range.v1.QueryLeasesResponse
+	(*kvpb.ChecksumResponse)(nil),         // 87: cairn.range.v1.ChecksumResponse
+	(*kvpb.ExportResponse)(nil),           // 88: cairn.archive.v1.ExportResponse
+	(*kvpb.ResealResponse)(nil),           // 89: cairn.archive.v1.ResealResponse
 }
 var file_internal_nodepb_node_proto_depIdxs = []int32{
-	56, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	57, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	57, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	58, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	59, // 4: cairn.node.v1.JudgeResponse.verdicts:type_name -> cairn.range.v1.Verdicts
-	57, // 5: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 6: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	58, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	59, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	61, // 4: cairn.node.v1.JudgeResponse.verdicts:type_name -> cairn.range.v1.Verdicts
+	59, // 5: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 6: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
 	19, // 7: cairn.node.v1.ReportDivergenceRequest.divergence:type_name -> cairn.node.v1.Divergence
-	57, // 8: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 8: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
 	19, // 9: cairn.node.v1.Divergences.divergences:type_name -> cairn.node.v1.Divergence
-	61, // 10: cairn.node.v1.CheckCopyResponse.of_storage:type_name -> cairn.meta.v1.Condition
-	61, // 11: cairn.node.v1.CheckCopyResponse.of_copy:type_name -> cairn.meta.v1.Condition
-	62, // 12: cairn.node.v1.CheckCopyResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	55, // 13: cairn.node.v1.CheckCopyResponse.needs:type_name -> cairn.node.v1.CheckCopyResponse.NeedsEntry
-	63, // 14: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	64, // 15: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	65, // 16: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	66, // 17: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
-	66, // 18: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
-	57, // 19: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
-	67, // 20: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	67, // 21: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	68, // 22: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	57, // 23: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 24: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	62, // 25: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	62, // 26: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	69, // 27: cairn.node.v1.FenceResponse.effect:type_name -> cairn.meta.v1.Effect
-	70, // 28: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	71, // 29: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	0,  // 30: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	72, // 31: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	2,  // 32: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	4,  // 33: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	6,  // 34: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	8,  // 35: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	10, // 36: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	12, // 37: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	73, // 38: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	74, // 39: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	15, // 40: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	13, // 41: cairn.node.v1.Scheduler.Judge:input_type -> cairn.node.v1.JudgeRequest
-	75, // 42: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	76, // 43: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	77, // 44: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	17, // 45: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
-	51, // 46: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	21, // 47: cairn.node.v1.Shards.CheckCopy:input_type -> cairn.node.v1.CheckCopyRequest
-	25, // 48: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
-	27, // 49: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
-	29, // 50: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
-	31, // 51: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
-	33, // 52: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
-	41, // 53: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	45, // 54: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
-	35, // 55: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
-	37, // 56: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
-	39, // 57: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
-	47, // 58: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	49, // 59: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
-	43, // 60: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
-	23, // 61: cairn.node.v1.Shards.ReadCopyRate:input_type -> cairn.node.v1.ReadCopyRateRequest
-	53, // 62: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 63: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	78, // 64: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 65: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 66: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 67: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 68: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 69: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	79, // 70: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	80, // 71: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	81, // 72: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	16, // 73: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	14, // 74: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
-	82, // 75: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	83, // 76: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	84, // 77: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	18, // 78: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
-	52, // 79: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	22, // 80: cairn.node.v1.Shards.CheckCopy:output_type -> cairn.node.v1.CheckCopyResponse
-	26, // 81: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	28, // 82: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	30, // 83: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
-	32, // 84: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
-	34, // 85: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
-	42, // 86: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	46, // 87: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
-	36, // 88: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
-	38, // 89: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
-	40, // 90: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
-	48, // 91: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	50, // 92: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
-	44, // 93: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
-	24, // 94: cairn.node.v1.Shards.ReadCopyRate:output_type -> cairn.node.v1.ReadCopyRateResponse
-	54, // 95: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	63, // [63:96] is the sub-list for method output_type
-	30, // [30:63] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	63, // 10: cairn.node.v1.CheckCopyResponse.of_storage:type_name -> cairn.meta.v1.Condition
+	63, // 11: cairn.node.v1.CheckCopyResponse.of_copy:type_name -> cairn.meta.v1.Condition
+	64, // 12: cairn.node.v1.CheckCopyResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	57, // 13: cairn.node.v1.CheckCopyResponse.needs:type_name -> cairn.node.v1.CheckCopyResponse.NeedsEntry
+	65, // 14: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	66, // 15: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	67, // 16: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	68, // 17: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
+	68, // 18: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
+	59, // 19: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
+	69, // 20: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	69, // 21: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	70, // 22: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	59, // 23: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	64, // 24: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	64, // 25: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	64, // 26: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	71, // 27: cairn.node.v1.FenceResponse.effect:type_name -> cairn.meta.v1.Effect
+	72, // 28: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	73, // 29: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	74, // 30: cairn.node.v1.ListUnclaimedResponse.copies:type_name -> cairn.recovery.v1.FoundCopy
+	0,  // 31: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	75, // 32: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 33: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 34: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 35: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 36: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 37: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 38: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	76, // 39: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	77, // 40: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	15, // 41: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	13, // 42: cairn.node.v1.Scheduler.Judge:input_type -> cairn.node.v1.JudgeRequest
+	78, // 43: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	79, // 44: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	80, // 45: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	81, // 46: cairn.node.v1.Replicas.Reseal:input_type -> cairn.archive.v1.ResealRequest
+	17, // 47: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
+	51, // 48: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	21, // 49: cairn.node.v1.Shards.CheckCopy:input_type -> cairn.node.v1.CheckCopyRequest
+	55, // 50: cairn.node.v1.Shards.ListUnclaimed:input_type -> cairn.node.v1.ListUnclaimedRequest
+	25, // 51: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	27, // 52: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	29, // 53: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
+	31, // 54: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
+	33, // 55: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
+	41, // 56: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	45, // 57: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	35, // 58: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
+	37, // 59: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
+	39, // 60: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
+	47, // 61: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	49, // 62: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
+	43, // 63: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
+	23, // 64: cairn.node.v1.Shards.ReadCopyRate:input_type -> cairn.node.v1.ReadCopyRateRequest
+	53, // 65: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 66: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	82, // 67: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 68: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 69: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 70: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 71: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 72: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	83, // 73: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	84, // 74: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	85, // 75: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	16, // 76: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	14, // 77: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
+	86, // 78: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	87, // 79: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	88, // 80: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	89, // 81: cairn.node.v1.Replicas.Reseal:output_type -> cairn.archive.v1.ResealResponse
+	18, // 82: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
+	52, // 83: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	22, // 84: cairn.node.v1.Shards.CheckCopy:output_type -> cairn.node.v1.CheckCopyResponse
+	56, // 85: cairn.node.v1.Shards.ListUnclaimed:output_type -> cairn.node.v1.ListUnclaimedResponse
+	26, // 86: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	28, // 87: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	30, // 88: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
+	32, // 89: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
+	34, // 90: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
+	42, // 91: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	46, // 92: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	36, // 93: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
+	38, // 94: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
+	40, // 95: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
+	48, // 96: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	50, // 97: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
+	44, // 98: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
+	24, // 99: cairn.node.v1.Shards.ReadCopyRate:output_type -> cairn.node.v1.ReadCopyRateResponse
+	54, // 100: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	66, // [66:101] is the sub-list for method output_type
+	31, // [31:66] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_internal_nodepb_node_proto_init() }
@@ -3302,7 +3406,7 @@ func file_internal_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_nodepb_node_proto_rawDesc), len(file_internal_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   56,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -815,6 +815,7 @@ var Leases_ServiceDesc = grpc.ServiceDesc{
 const (
 	Replicas_Checksum_FullMethodName         = "/cairn.node.v1.Replicas/Checksum"
 	Replicas_Export_FullMethodName           = "/cairn.node.v1.Replicas/Export"
+	Replicas_Reseal_FullMethodName           = "/cairn.node.v1.Replicas/Reseal"
 	Replicas_ReportDivergence_FullMethodName = "/cairn.node.v1.Replicas/ReportDivergence"
 )
 
@@ -826,6 +827,8 @@ const (
 type ReplicasClient interface {
 	Checksum(ctx context.Context, in *kvpb.ChecksumRequest, opts ...grpc.CallOption) (*kvpb.ChecksumResponse, error)
 	Export(ctx context.Context, in *kvpb.ExportRequest, opts ...grpc.CallOption) (*kvpb.ExportResponse, error)
+	// Reseal returns a record of `sys` whose key this node can open, sealed for a snapshot instead.
+	Reseal(ctx context.Context, in *kvpb.ResealRequest, opts ...grpc.CallOption) (*kvpb.ResealResponse, error)
 	// ReportDivergence tells a node that its replica differs from others. The node stores the finding.
 	ReportDivergence(ctx context.Context, in *ReportDivergenceRequest, opts ...grpc.CallOption) (*ReportDivergenceResponse, error)
 }
@@ -858,6 +861,16 @@ func (c *replicasClient) Export(ctx context.Context, in *kvpb.ExportRequest, opt
 	return out, nil
 }
 
+func (c *replicasClient) Reseal(ctx context.Context, in *kvpb.ResealRequest, opts ...grpc.CallOption) (*kvpb.ResealResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(kvpb.ResealResponse)
+	err := c.cc.Invoke(ctx, Replicas_Reseal_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *replicasClient) ReportDivergence(ctx context.Context, in *ReportDivergenceRequest, opts ...grpc.CallOption) (*ReportDivergenceResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReportDivergenceResponse)
@@ -876,6 +889,8 @@ func (c *replicasClient) ReportDivergence(ctx context.Context, in *ReportDiverge
 type ReplicasServer interface {
 	Checksum(context.Context, *kvpb.ChecksumRequest) (*kvpb.ChecksumResponse, error)
 	Export(context.Context, *kvpb.ExportRequest) (*kvpb.ExportResponse, error)
+	// Reseal returns a record of `sys` whose key this node can open, sealed for a snapshot instead.
+	Reseal(context.Context, *kvpb.ResealRequest) (*kvpb.ResealResponse, error)
 	// ReportDivergence tells a node that its replica differs from others. The node stores the finding.
 	ReportDivergence(context.Context, *ReportDivergenceRequest) (*ReportDivergenceResponse, error)
 	mustEmbedUnimplementedReplicasServer()
@@ -893,6 +908,9 @@ func (UnimplementedReplicasServer) Checksum(context.Context, *kvpb.ChecksumReque
 }
 func (UnimplementedReplicasServer) Export(context.Context, *kvpb.ExportRequest) (*kvpb.ExportResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Export not implemented")
+}
+func (UnimplementedReplicasServer) Reseal(context.Context, *kvpb.ResealRequest) (*kvpb.ResealResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Reseal not implemented")
 }
 func (UnimplementedReplicasServer) ReportDivergence(context.Context, *ReportDivergenceRequest) (*ReportDivergenceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportDivergence not implemented")
@@ -954,6 +972,24 @@ func _Replicas_Export_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Replicas_Reseal_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(kvpb.ResealRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ReplicasServer).Reseal(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Replicas_Reseal_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ReplicasServer).Reseal(ctx, req.(*kvpb.ResealRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Replicas_ReportDivergence_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReportDivergenceRequest)
 	if err := dec(in); err != nil {
@@ -988,6 +1024,10 @@ var Replicas_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Replicas_Export_Handler,
 		},
 		{
+			MethodName: "Reseal",
+			Handler:    _Replicas_Reseal_Handler,
+		},
+		{
 			MethodName: "ReportDivergence",
 			Handler:    _Replicas_ReportDivergence_Handler,
 		},
@@ -999,6 +1039,7 @@ var Replicas_ServiceDesc = grpc.ServiceDesc{
 const (
 	Shards_Fence_FullMethodName             = "/cairn.node.v1.Shards/Fence"
 	Shards_CheckCopy_FullMethodName         = "/cairn.node.v1.Shards/CheckCopy"
+	Shards_ListUnclaimed_FullMethodName     = "/cairn.node.v1.Shards/ListUnclaimed"
 	Shards_BackUp_FullMethodName            = "/cairn.node.v1.Shards/BackUp"
 	Shards_ListBackups_FullMethodName       = "/cairn.node.v1.Shards/ListBackups"
 	Shards_Rebuild_FullMethodName           = "/cairn.node.v1.Shards/Rebuild"
@@ -1028,6 +1069,8 @@ type ShardsClient interface {
 	// CheckCopy returns the conditions of the node's copy of a shard. The shard's leader calls it before a hand-over, and
 	// while the copy lags. A scheduler calls it for the shard's present size. It changes nothing.
 	CheckCopy(ctx context.Context, in *CheckCopyRequest, opts ...grpc.CallOption) (*CheckCopyResponse, error)
+	// ListUnclaimed returns the copies that the node's storage of a group holds, although the node has not requested them. It changes nothing.
+	ListUnclaimed(ctx context.Context, in *ListUnclaimedRequest, opts ...grpc.CallOption) (*ListUnclaimedResponse, error)
 	// BackUp and ListBackups pass an operator's request to the node with the copy.
 	BackUp(ctx context.Context, in *BackUpRequest, opts ...grpc.CallOption) (*BackUpResponse, error)
 	ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error)
@@ -1085,6 +1128,16 @@ func (c *shardsClient) CheckCopy(ctx context.Context, in *CheckCopyRequest, opts
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CheckCopyResponse)
 	err := c.cc.Invoke(ctx, Shards_CheckCopy_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *shardsClient) ListUnclaimed(ctx context.Context, in *ListUnclaimedRequest, opts ...grpc.CallOption) (*ListUnclaimedResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListUnclaimedResponse)
+	err := c.cc.Invoke(ctx, Shards_ListUnclaimed_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -1253,6 +1306,8 @@ type ShardsServer interface {
 	// CheckCopy returns the conditions of the node's copy of a shard. The shard's leader calls it before a hand-over, and
 	// while the copy lags. A scheduler calls it for the shard's present size. It changes nothing.
 	CheckCopy(context.Context, *CheckCopyRequest) (*CheckCopyResponse, error)
+	// ListUnclaimed returns the copies that the node's storage of a group holds, although the node has not requested them. It changes nothing.
+	ListUnclaimed(context.Context, *ListUnclaimedRequest) (*ListUnclaimedResponse, error)
 	// BackUp and ListBackups pass an operator's request to the node with the copy.
 	BackUp(context.Context, *BackUpRequest) (*BackUpResponse, error)
 	ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error)
@@ -1301,6 +1356,9 @@ func (UnimplementedShardsServer) Fence(context.Context, *FenceRequest) (*FenceRe
 }
 func (UnimplementedShardsServer) CheckCopy(context.Context, *CheckCopyRequest) (*CheckCopyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CheckCopy not implemented")
+}
+func (UnimplementedShardsServer) ListUnclaimed(context.Context, *ListUnclaimedRequest) (*ListUnclaimedResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListUnclaimed not implemented")
 }
 func (UnimplementedShardsServer) BackUp(context.Context, *BackUpRequest) (*BackUpResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method BackUp not implemented")
@@ -1400,6 +1458,24 @@ func _Shards_CheckCopy_Handler(srv interface{}, ctx context.Context, dec func(in
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ShardsServer).CheckCopy(ctx, req.(*CheckCopyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Shards_ListUnclaimed_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListUnclaimedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).ListUnclaimed(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_ListUnclaimed_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).ListUnclaimed(ctx, req.(*ListUnclaimedRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1688,6 +1764,10 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "CheckCopy",
 			Handler:    _Shards_CheckCopy_Handler,
+		},
+		{
+			MethodName: "ListUnclaimed",
+			Handler:    _Shards_ListUnclaimed_Handler,
 		},
 		{
 			MethodName: "BackUp",

@@ -191,6 +191,9 @@ func (p *Provisioner) markIfNew(ctx context.Context, group string) (isPlaceholde
 	if err != nil {
 		return false, 0, err
 	} else if groups[group] == nil {
+		if err := p.checkNotRestored(ctx, group); err != nil {
+			return false, 0, err
+		}
 		return true, 0, p.mark(ctx, group, 0 /* restore */)
 	}
 	resp, err := p.cluster.GetConfig(ctx, &clusterpb.GetConfigRequest{Name: group + placeholderSuffix})
@@ -199,6 +202,18 @@ func (p *Provisioner) markIfNew(ctx context.Context, group string) (isPlaceholde
 	}
 	_, _ = fmt.Sscanf(resp.GetVersion().GetText(), placeholderText, &lastRestore) // another text names no restore
 	return true, lastRestore, err
+}
+
+// checkNotRestored returns an *InvalidError if a group waits for the rediscovery of its copies. Those have data, so the
+// group must not be marked as a placeholder, which a restore may replace.
+func (p *Provisioner) checkNotRestored(ctx context.Context, group string) error {
+	resp, err := p.cluster.ListKeyspaces(ctx, &clusterpb.ListKeyspacesRequest{})
+	for _, k := range resp.GetKeyspaces() {
+		if k.Name == group && k.Rediscovery != nil {
+			return invalidf("%s was restored from a snapshot: first run cairn shard-group rediscover %[1]s", group)
+		}
+	}
+	return err
 }
 
 func (p *Provisioner) mark(ctx context.Context, group string, restore uint64) error {

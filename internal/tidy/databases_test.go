@@ -27,7 +27,7 @@ var kernelText = []string{"node/console/web/src", "deploy/chart/templates"}
 
 var (
 	// databaseWord matches a name as a word, also within an identifier. It lacks etcd, whose API the kernel serves.
-	databaseWord = regexp.MustCompile(`(?i:postgres|valkey)|Redis|REDIS|(^|[^a-zA-Z])rediss?($|[^a-z])`)
+	databaseWord = regexp.MustCompile(`(?i:postgres|valkey)|Redis($|[^a-z])|REDIS|(^|[^a-zA-Z])rediss?($|[^a-z])`)
 	// databaseValue matches the whole of a string that selects a database, its program or its usual group.
 	databaseValue = regexp.MustCompile(`(?i)^(cairn-)?(postgres(ql)?|pg|valkey|redis|etcd)$`)
 	quotedWord    = regexp.MustCompile("[\"'`]([\\w-]+)[\"'`]")
@@ -145,7 +145,7 @@ func TestRuleDatabases(t *testing.T) {
 		{src("node/a.go", "node", `var b = strings.HasSuffix(program, "cairn-etcd")`), names},
 		{src("node/a.go", "node", `var b = re.MatchString("^postgresql://")`), names},
 		{src("node/a.go", "node", `func isRedis() {}`), names},
-		{src("node/a.go", "node", `var spareDisk, redistribute, etcdKey = "such as postgres", "etcd's API", 1`), ""},
+		{src("node/a.go", "node", `var spareDisk, Rediscover, etcdKey = "such as postgres", "etcd's API", 1`), ""},
 		{map[string]string{"node/console/web/src/a.tsx": "const b = entry.postgres"}, names},
 		{map[string]string{"node/console/web/src/a.tsx": "const b = name === 'etcd'"}, names},
 		{map[string]string{"deploy/chart/templates/_a.tpl": "{{ if .Values.valkey.enabled }}"}, names},

@@ -19,6 +19,7 @@ import (
 // are only valid during the call.
 type Visitor struct {
 	Beginning   func(*kvpb.Beginning) error
+	Records     func(*kvpb.Records) error
 	Keyspace    func(*kvpb.Keyspace) error
 	Version     func(*Version, *eval.Record) error
 	Leases      func(*kvpb.Leases) error
@@ -92,11 +93,17 @@ func (f *reader) readMagic() error {
 		_, _ = f.sum.Write(b)
 		return nil
 	}
+	if bytes.HasPrefix(b, []byte(ageMagic)) {
+		return ErrEncrypted
+	}
 	if rest, err := f.readBytes(4); err == nil && binary.LittleEndian.Uint32(rest) == boltMagic {
 		return ErrEtcd
 	}
 	return &FormatError{"unknown file format"}
 }
+
+// ageMagic starts a file that age has encrypted.
+const ageMagic = "age-encryption"
 
 // boltMagic is at byte 16 of an etcd snapshot.
 const boltMagic = 0xED0CDAED
@@ -133,8 +140,10 @@ func mayFollow(k, last Kind) bool {
 	switch k {
 	case Beginning:
 		return last == 0
+	case Records:
+		return last == Beginning || last == Records
 	case Keyspace, Ending:
-		return last == Beginning || last == KeyspaceEnd
+		return last == Beginning || last == Records || last == KeyspaceEnd
 	case Leases:
 		return last == Keyspace || last == Leases
 	case Versions, KeyspaceEnd:
@@ -148,6 +157,8 @@ func (f *reader) dispatch(at int64, k Kind, payload []byte) error {
 	switch k {
 	case Beginning:
 		return decodeBlock(at, payload, &kvpb.Beginning{}, nil, f.visitor.Beginning)
+	case Records:
+		return decodeBlock(at, payload, &kvpb.Records{}, nil, f.visitor.Records)
 	case Keyspace:
 		return decodeBlock(at, payload, &kvpb.Keyspace{}, f.beginKeyspace, f.visitor.Keyspace)
 	case Versions:

@@ -1,8 +1,8 @@
-// Package snapfile implements the file format of a snapshot of client data. Files are written and read as streams of
-// blocks, each with its own checksum.
+// Package snapfile implements the file format of a snapshot. Files are written and read as streams of blocks, each
+// with its own checksum.
 //
 //	magic                    16 bytes
-//	blocks                   Beginning; for each keyspace: Keyspace, Leases…, Versions…, KeyspaceEnd; Ending
+//	blocks                   Beginning; Records…; for each keyspace: Keyspace, Leases…, Versions…, KeyspaceEnd; Ending
 //	zeros                    until the file's length is a multiple of 512
 //	SHA-256                  32 bytes, of all preceding bytes
 //
@@ -17,10 +17,12 @@
 // the final hash follow the format of etcd's snapshots, because etcd's client checks the length to detect an incomplete
 // file.
 //
-// The package only knows versions of client keys, not ranges or stores.
+// Only a complete snapshot has Records, and node/maintenance encrypts such a file as a whole. This package only knows
+// records and versions of keys, not ranges or stores.
 package snapfile
 
 import (
+	"errors"
 	"fmt"
 
 	"github.com/cairndb/cairn/internal/base"
@@ -36,7 +38,7 @@ const (
 // Kind is the type of a block.
 type Kind uint8
 
-// The block kinds, in order of appearance.
+// The block kinds. Their numbers are stored.
 const (
 	Beginning Kind = iota + 1
 	Keyspace
@@ -44,6 +46,7 @@ const (
 	Versions
 	KeyspaceEnd
 	Ending
+	Records
 )
 
 func (k Kind) String() string {
@@ -60,6 +63,8 @@ func (k Kind) String() string {
 		return "KeyspaceEnd"
 	case Ending:
 		return "Ending"
+	case Records:
+		return "Records"
 	}
 	return fmt.Sprintf("kind %d", uint8(k))
 }
@@ -81,6 +86,9 @@ func (e *FormatError) Error() string { return "not a Cairn snapshot: " + e.Why }
 
 // ErrEtcd is the FormatError for a snapshot of etcd.
 var ErrEtcd error = &FormatError{"it looks like an etcd snapshot: convert it with cairn snapshot convert"}
+
+// ErrEncrypted is the error for a file that has to be decrypted first.
+var ErrEncrypted = errors.New("the snapshot is encrypted")
 
 // Version is a version of a key.
 type Version struct {

@@ -34,6 +34,23 @@ func NewWriter(w io.Writer, b *kvpb.Beginning) (*Writer, error) {
 	return f, f.writeMessage(Beginning, b)
 }
 
+// Records writes records of `sys`, in as many blocks as they need.
+func (f *Writer) Records(records []*kvpb.Record) error {
+	block, size := &kvpb.Records{}, 0
+	for i, r := range records {
+		block.Records = append(block.Records, r)
+		size += proto.Size(r)
+		if i+1 < len(records) && size+proto.Size(records[i+1]) < ArchivePageBytes {
+			continue
+		}
+		if err := f.writeMessage(Records, block); err != nil {
+			return err
+		}
+		block, size = &kvpb.Records{}, 0
+	}
+	return nil
+}
+
 // Keyspace starts a keyspace.
 func (f *Writer) Keyspace(k *kvpb.Keyspace) error {
 	f.current = &kvpb.KeyspaceEnd{}

@@ -63,6 +63,11 @@ func Fork(d *metapb.RangeDescriptor) *metapb.RangeDescriptor {
 	return next
 }
 
+// IsRediscovering reports whether a shard was created from the copies of a lost cluster, and has had no leader since.
+func IsRediscovering(d *metapb.RangeDescriptor) bool {
+	return d.GetShard().GetRediscovery() != nil && d.ShardLeader == nil
+}
+
 // RecoveriesBefore returns how often the range of a shard had been recovered when it assigned a replica ID.
 func RecoveriesBefore(id base.ReplicaID) uint64 { return uint64(id) / RecoveryStep }
 

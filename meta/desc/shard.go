@@ -55,7 +55,8 @@ func WithShardLeader(d *metapb.RangeDescriptor, l *metapb.ShardLeader) *metapb.R
 	if next.Shard.GetFloor() != nil && (d.Shard.AcceptLoss || IsBelowFloor(d, l.Position)) {
 		next.Shard.Floor = nil
 	}
-	if BeginsLineage(d) { // no majority may have the new data yet, and a copy with only a part of it must not lead
+	// No majority may have the leader's data yet, and a copy with only a part of it must not lead.
+	if BeginsLineage(d) || IsRediscovering(d) {
 		next.Shard.PromotedAt = l.Position
 	}
 	if d.Shard.GetForked() { // the other copies set their data aside, so they no longer vouch for any position

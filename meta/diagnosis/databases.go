@@ -11,6 +11,17 @@ import (
 
 // This file has the rules about shard groups, and the databases that store them.
 
+// checkRestoredGroups reports the groups that wait for the rediscovery of their copies.
+func (c *checker) checkRestoredGroups() {
+	for _, k := range c.cluster.Records.Keyspaces {
+		if k.Rediscovery != nil {
+			c.add(noLeader, &clusterpb.ProblemSubjects{Keyspace: k.Name},
+				k.Name+" was restored, and serves no clients until its copies are rediscovered",
+				"let all its machines join, and then run cairn shard-group rediscover "+k.Name)
+		}
+	}
+}
+
 func (c *checker) checkDatabases() {
 	isDetached := map[uint64]bool{}
 	for _, g := range c.cluster.Status.ShardGroups {

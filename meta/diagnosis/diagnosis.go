@@ -73,6 +73,7 @@ func Problems(cluster *Cluster) []*clusterpb.Problem {
 	c := &checker{cluster: cluster, names: namesOf(cluster), reachable: reachableNodes(cluster.Status)}
 	c.scopes = scopesOf(cluster)
 	c.checkQuorum()
+	c.checkRestoredGroups()
 	for _, check := range []func(scope){c.checkOutages, c.checkRedundancy, c.checkInSyncSets, c.checkAccounted} {
 		for _, s := range c.scopes {
 			check(s)

@@ -252,6 +252,9 @@ func (c *checker) checkAccounted(s scope) {
 		noun = "shard-group"
 	}
 	for _, k := range s.keyspaces {
+		if k.record.Rediscovery != nil { // see checkRestoredGroups
+			continue
+		}
 		if k.record.State != metapb.KeyspaceState_KEYSPACE_STATE_CREATING {
 			created.keyspaces = append(created.keyspaces, k)
 			continue

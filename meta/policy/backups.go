@@ -3,6 +3,7 @@ package policy
 import (
 	"cmp"
 	"fmt"
+	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/shards/backup"
@@ -40,9 +41,9 @@ func scheduleKey(name, about string, field func(*metapb.PolicyRecord) *string) K
 	}
 }
 
-// checkSchedules validates the schedules of a record that was not built with Set.
+// checkSchedules validates the schedules, and the settings for snapshots, of a record that was not built with Set.
 func checkSchedules(p *metapb.PolicyRecord) error {
-	for _, k := range append(backupKeys(), windowKey()) {
+	for _, k := range slices.Concat(backupKeys(), snapshotKeys(), []Key{windowKey()}) {
 		if err := k.set(&metapb.PolicyRecord{}, k.Get(p)); err != nil {
 			return malformed(fmt.Sprintf("%s=%s: %v", k.Name, k.Get(p), err), "give "+k.Takes)
 		}

@@ -39,7 +39,8 @@ const unset = "default"
 // Keys returns all settings in display order.
 func Keys() []Key {
 	return slices.Concat(
-		placementKeys(), roleKeys(), splitKeys(), backupKeys(), failureKeys(), movementKeys(), upgradeKeys())
+		placementKeys(), roleKeys(), splitKeys(), backupKeys(), snapshotKeys(), failureKeys(), movementKeys(),
+		upgradeKeys())
 }
 
 // Values describes the valid values, with their limits.

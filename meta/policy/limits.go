@@ -23,6 +23,10 @@ const (
 	defaultMergeAfter = 10 * time.Minute
 	// defaultMaxShards allows for more than a terabyte, and stops a limit that is far too low before it does harm.
 	defaultMaxShards = 4096
+	// defaultSnapshotDir is the directory that the systemd unit creates beside the store.
+	defaultSnapshotDir = "/var/lib/cairn-snapshots"
+	// defaultSnapshotKeep is a week of daily snapshots. Each may be as large as all keyspaces.
+	defaultSnapshotKeep = 7
 	// maxWitnesses keeps the witnesses a minority of the voters.
 	maxWitnesses = base.MaxVoters / 2
 	// maxShardPolicies limits the shards of a group that have their own policy. They share one record, which every node

@@ -39,6 +39,8 @@ func Cluster(stored *metapb.PolicyRecord) *metapb.PolicyRecord {
 	c.ImbalancePermille = uint32(math.Round(full.Imbalance * 1000))
 	c.SnapshotBytesPerSecond = cmp.Or(c.SnapshotBytesPerSecond, base.SnapshotBytesPerSecond)
 	c.PauseLatencyPermille = cmp.Or(c.PauseLatencyPermille, policyPauseLatencyPermille)
+	c.SnapshotDir = cmp.Or(c.SnapshotDir, defaultSnapshotDir)
+	c.SnapshotKeep = cmp.Or(c.SnapshotKeep, defaultSnapshotKeep)
 	return p
 }
 
@@ -146,6 +148,7 @@ func Check(p *metapb.PolicyRecord) error {
 		checkConstraints(pl.GetObserverConstraints(), "observers", pl.GetObservers()),
 		checkConstraints(pl.GetNeverLead(), "replicas", pl.GetReplicas()),
 		checkSchedules(p),
+		checkSnapshots(p),
 		checkRoles(p))
 }
 

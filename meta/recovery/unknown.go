@@ -90,7 +90,7 @@ func (p *planner) missingInitialRanges(rec *metapb.KeyspaceRecord, known []*cand
 		if g != nil {
 			d = reshard.InitialShard(rec, i)
 		}
-		d.Recovery = recoveries
+		d.Recovery = max(d.Recovery, recoveries)
 		if len(p.lost) > 0 { // the first nodes may be survivors, from which the range has moved
 			d.Replicas = nil
 		}

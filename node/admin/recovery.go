@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"context"
 	"errors"
 	"io"
 
@@ -14,7 +15,8 @@ import (
 	"github.com/cairndb/cairn/node/service"
 )
 
-// recoveryService reads the store of one node. It works without a quorum, and on a fenced node.
+// recoveryService saves snapshots, and recovers from the loss of stores. Survey and Snapshot read only the store of
+// one node, so they work without a quorum, and on a fenced node.
 type recoveryService struct {
 	clusterpb.UnimplementedRecoveryServer
 	node *service.Node
@@ -81,4 +83,22 @@ func (s *recoveryService) Snapshot(
 	send := func(chunk []byte, _ int64) error { return out.Send(&clusterpb.SnapshotResponse{Chunk: chunk}) }
 	return service.StreamSnapshot(out.Context(), s.node.Streams, 0, /* size unknown */
 		s.node.Parts().Maintenance.SnapshotLocal, send)
+}
+
+// SaveCluster implements clusterpb.RecoveryServer.
+func (s *recoveryService) SaveCluster(
+	req *clusterpb.SaveClusterRequest, out grpc.ServerStreamingServer[clusterpb.SaveClusterResponse],
+) error {
+	save := func(ctx context.Context, w io.Writer) error {
+		return s.node.Parts().Maintenance.SaveCluster(ctx, req.Recipients, w)
+	}
+	send := func(chunk []byte, _ int64) error { return out.Send(&clusterpb.SaveClusterResponse{Chunk: chunk}) }
+	return service.StreamSnapshot(out.Context(), s.node.Streams, 0 /* size unknown */, save, send)
+}
+
+// Rediscover implements clusterpb.RecoveryServer.
+func (s *recoveryService) Rediscover(
+	ctx context.Context, req *clusterpb.RediscoverRequest,
+) (*clusterpb.RediscoverResponse, error) {
+	return s.node.Parts().Keyspaces.Rediscover(ctx, req)
 }

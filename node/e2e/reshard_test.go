@@ -95,6 +95,13 @@ func (s *faultyStorage) Lead(ctx context.Context, c shard.Copy) error {
 	return s.DB.Lead(ctx, c)
 }
 
+func (s *faultyStorage) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
+	if err := s.inject(ctx, "Fence"); err != nil {
+		return shard.Held{}, err
+	}
+	return s.auditedStorage.Fence(ctx, id, e)
+}
+
 func (s *faultyStorage) Follow(ctx context.Context, c shard.Copy) error {
 	if err := s.inject(ctx, "Follow"); err != nil {
 		return err
@@ -131,13 +138,18 @@ func startPartitioned(t *testing.T, nodes int, flags string) *resharded {
 	c.awaitOutput(fmt.Sprintf(`(?s)(active.*){%d}`, nodes), "node ls")
 	c.must("policy set balance=off")
 	c.must("shard-group create orders --wait " + flags)
-	var err error
-	c.routes, err = c.cairnClient(client.Config{}).ShardMap(t.Context(), "orders", "")
-	mustDo(t, err)
-	c.kv = shardkv.NewClient(c.routes)
-	t.Cleanup(func() { c.kv.Close(); c.routes.Close() })
+	c.reconnect()
 	c.wantAllKeys()
 	return c
+}
+
+// reconnect gives the test a new client of the database.
+func (c *resharded) reconnect() {
+	routes, err := c.cairnClient(client.Config{}).ShardMap(c.t.Context(), "orders", "")
+	mustDo(c.t, err)
+	kv := shardkv.NewClient(routes)
+	c.t.Cleanup(func() { kv.Close(); routes.Close() })
+	c.routes, c.kv = routes, kv
 }
 
 func serveFaultyStorage(t *testing.T, socket, endpoint string) *faultyStorage {

@@ -257,10 +257,10 @@ func (c *cluster) moveShards() {
 	}
 }
 
-// restoreWithoutShards checks that a snapshot of a cluster with shards can be restored, and has no trace of them.
+// restoreWithoutShards checks that a snapshot of only the keys can be restored, and has no trace of the shards.
 func (c *cluster) restoreWithoutShards() {
 	file, p := filepath.Join(c.t.TempDir(), "snapshot"), newProc(c.t, "restored", freeAddrs(c.t, 1)[0])
-	c.wantOutput("(?s)does not contain the shard groups orders.*exit 0", "snapshot save "+file)
+	c.wantOutput("(?s)has only keys, and no .* shard groups.*exit 0", "snapshot save "+file)
 	if _, err := run(time.Minute, "snapshot", "restore", file, "--store", p.store); err != nil {
 		c.t.Fatal(err)
 	}

@@ -2,13 +2,21 @@ package maintenance
 
 import (
 	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
 	"io"
 	"os"
 
+	"filippo.io/age"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/snapfile"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // Contents describes an intact snapshot file.
@@ -17,6 +25,49 @@ type Contents struct {
 	Beginning *kvpb.Beginning
 	Total     *kvpb.Ending
 	Keyspaces []KeyspaceContents
+
+	// Only a complete snapshot has records of `sys`.
+	records         []*mvccpb.KeyValue
+	keyspaceRecords []*metapb.KeyspaceRecord // some of the records, decoded
+}
+
+// IsComplete reports whether the snapshot has Cairn's own records, and not only the keys of clients.
+func (c *Contents) IsComplete() bool { return len(c.Beginning.SealKey) > 0 }
+
+// Groups returns the names of the shard groups that a restore brings back.
+func (c *Contents) Groups() (names []string) {
+	for _, rec := range c.keyspaceRecords {
+		if rec.ShardGroup != nil && isRestored(rec) {
+			names = append(names, rec.Name)
+		}
+	}
+	return names
+}
+
+// CountRecords returns the number of records of `sys`, by sysrecords.Kind.Name.
+func (c *Contents) CountRecords() map[string]int {
+	counts := map[string]int{}
+	for _, kv := range c.records {
+		kind, _ := sysrecords.KindOf(kv.Key)
+		counts[cmp.Or(kind.Name, "unknown records")]++
+	}
+	return counts
+}
+
+func (c *Contents) addRecords(block *kvpb.Records) error {
+	for _, r := range block.Records {
+		kv := &mvccpb.KeyValue{Key: r.Key, Value: r.Value}
+		c.records = append(c.records, kv)
+		if !sysrecords.IsKeyspaceKey(r.Key) {
+			continue
+		}
+		rec := &metapb.KeyspaceRecord{}
+		if err := sysrecords.Decode(kv, rec); err != nil {
+			return err
+		}
+		c.keyspaceRecords = append(c.keyspaceRecords, rec)
+	}
+	return nil
 }
 
 // KeyspaceContents describes a keyspace of a snapshot file.
@@ -53,13 +104,36 @@ func lacksSpan(k *kvpb.Keyspace) bool {
 }
 
 // Inspect reads a whole file and returns its contents. It returns an error of kv/snapfile if the file is damaged.
-func Inspect(path string) (*Contents, error) {
+// An encrypted file needs the identity of one of its recipients.
+func Inspect(path string, identities ...age.Identity) (contents *Contents, err error) {
+	err = readSnapshot(path, identities, func(r io.Reader) (err error) {
+		contents, err = inspect(r)
+		return err
+	})
+	return contents, err
+}
+
+// readSnapshot passes the decrypted contents of a file to read. With identities, the file must be encrypted.
+func readSnapshot(path string, identities []age.Identity, read func(io.Reader) error) error {
 	f, err := os.Open(path)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer f.Close()
-	return inspect(f)
+	if len(identities) == 0 {
+		err = read(f)
+		if errors.Is(err, snapfile.ErrEncrypted) {
+			err = fmt.Errorf("%w: give its private key with --identity", err)
+		}
+		return err
+	}
+	decrypted, err := age.Decrypt(f, identities...)
+	if _, isOtherKey := errors.AsType[*age.NoIdentityMatchError](err); isOtherKey {
+		return errors.New("the snapshot is encrypted for other keys than that of --identity")
+	} else if err != nil {
+		return fmt.Errorf("the snapshot is damaged, or is not encrypted and needs no --identity: %w", err)
+	}
+	return read(decrypted)
 }
 
 func inspect(f io.Reader) (*Contents, error) {
@@ -68,6 +142,7 @@ func inspect(f io.Reader) (*Contents, error) {
 	var err error
 	out.Summary, err = snapfile.Read(f, &snapfile.Visitor{
 		Beginning: func(b *kvpb.Beginning) error { out.Beginning = b; return nil },
+		Records:   out.addRecords,
 		Keyspace: func(k *kvpb.Keyspace) error {
 			out.Keyspaces, last = append(out.Keyspaces, KeyspaceContents{Keyspace: k}), nil
 			return nil

@@ -43,6 +43,20 @@ const (
 	// saveAttempts limits the attempts of one step of a snapshot. That is enough to ride out an election, while an
 	// outage still fails the snapshot.
 	saveAttempts = 3
+	// recordsPerPage limits a read of `sys` for a snapshot. Most records are small, but a document may have 1 MiB.
+	recordsPerPage = 16 // varies in [1, 16]
+	// scheduleInterval is how often a node looks at its scheduled snapshots, and repeats one that has failed.
+	scheduleInterval = time.Minute
+	// snapshotGrace is how long a scheduled snapshot may be due before the node warns. It reads 50 GiB in that time.
+	snapshotGrace = 15 * time.Minute
+	// scheduleStopTimeout limits a stopping node's wait for a scheduled snapshot, whose directory may hang.
+	scheduleStopTimeout = 3 * time.Second
+	// snapshotReserveBytes is the space that a scheduled snapshot leaves free, unless a tenth of the disk is less. It
+	// looks at the disk after each snapshotCheckBytes.
+	snapshotReserveBytes = 2 << 30
+	snapshotCheckBytes   = 8 << 20
+	// restoreClockMargin is how far the clock of a restoring machine may be behind those of the lost cluster.
+	restoreClockMargin = 5 * time.Minute
 	// defragmentCatchUp limits how long a defragmentation waits for replicas that lag or have no leader. It is well
 	// below etcdctl's time-out of 5 s.
 	defragmentCatchUp = time.Second

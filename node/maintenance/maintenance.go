@@ -2,7 +2,9 @@ package maintenance
 
 import (
 	"context"
+	"crypto/ecdh"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"time"
@@ -28,7 +30,9 @@ type Config struct {
 	Retention  retention.Policy // retention of clients' history
 	OwnHistory time.Duration    // retention of Cairn's own history; 0: OwnHistory
 	Version    string
-	UnixMicros func() int64 // wall clock
+	StoreDir   string
+	SealKey    func() *ecdh.PrivateKey // returns nil while the cluster is insecure
+	UnixMicros func() int64            // wall clock
 	Logger     *slog.Logger
 }
 
@@ -45,6 +49,7 @@ type Maintenance struct {
 	*Replicas
 	Divergences *Divergences
 	Scrubber    *Scrubber
+	Schedule    *Schedule
 
 	cfg       Config
 	members   Members
@@ -71,7 +76,7 @@ func New(cfg Config, s *store.Store, rt *router.Router, m Members) (*Maintenance
 		return nil, err
 	}
 	replicas := NewReplicas(node, s, rt)
-	return &Maintenance{
+	all := &Maintenance{
 		cfg: cfg, members: m, retention: r, Replicas: replicas, Divergences: divergences,
 		Scrubber: &Scrubber{node: node, store: s, cluster: replicas, divergences: divergences, log: cfg.Logger},
 		Alarms: NewAlarms(AlarmsConfig{
@@ -82,7 +87,17 @@ func New(cfg Config, s *store.Store, rt *router.Router, m Members) (*Maintenance
 			Used:    func() int64 { return int64(cfg.Engine.Metrics().DiskBytes) },
 			Logger:  cfg.Logger,
 		}),
-	}, nil
+	}
+	all.Schedule = &Schedule{
+		suffix:   fmt.Sprintf("-%x-%s.snap.age", cfg.Identity.ClusterId, node),
+		storeDir: cfg.StoreDir,
+		hasSys:   func() bool { return s.Has(base.RangeSys) },
+		save:     all.SaveCluster,
+		now:      func() time.Time { return time.UnixMicro(cfg.UnixMicros()) },
+		log:      cfg.Logger,
+		wake:     make(chan struct{}, 1),
+	}
+	return all, nil
 }
 
 // Start starts the background work.
@@ -90,10 +105,12 @@ func (m *Maintenance) Start() {
 	m.Alarms.Start()
 	m.retention.Start()
 	m.Scrubber.start()
+	m.Schedule.start()
 }
 
 // Stop stops the background work.
 func (m *Maintenance) Stop() {
+	m.Schedule.stop()
 	m.Scrubber.stop()
 	m.retention.Stop()
 	m.Alarms.Stop()

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"log/slog"
 	"math"
@@ -13,6 +14,8 @@ import (
 	"syscall"
 	"time"
 
+	"filippo.io/age"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
@@ -33,11 +36,16 @@ import (
 type RestoreConfig struct {
 	File string
 	Dir  string // directory of the new store; must be absent or empty
+	// Identities decrypt a complete snapshot.
+	Identities []age.Identity
+	// CreateKeys creates the keys of a secure node in the directory of its store, and returns the public seal key. It
+	// is required for the complete snapshot of a secure cluster.
+	CreateKeys func(dir string) (sealKey []byte, _ error)
 	// BumpRevision is added to the last revision of each keyspace in the file. New revisions then differ from those
 	// that clients of the original cluster saw after the snapshot. MarkCompacted marks all earlier revisions as
 	// compacted, so that a watch from one of them fails instead of missing events. Both work as in etcdutl, with one
 	// exception. The revisions of a sharded or converted keyspace are timestamps, so a bump raises them at least to the
-	// current time.
+	// current time. A complete snapshot is always restored with both, and with a bump that no cluster has outrun.
 	BumpRevision  int64
 	MarkCompacted bool
 	UnixMicros    func() int64 // wall clock; default: the machine's
@@ -88,9 +96,14 @@ func Restore(cfg RestoreConfig) (*Restored, error) {
 	if err := checkAbsent(cfg.Dir); err != nil {
 		return nil, err
 	}
-	contents, err := Inspect(cfg.File)
+	contents, err := Inspect(cfg.File, cfg.Identities...)
 	if err != nil {
 		return nil, err
+	}
+	if contents.IsComplete() {
+		if err := cfg.skipUsedRevisions(contents.Beginning); err != nil {
+			return nil, err
+		}
 	}
 	work := filepath.Clean(cfg.Dir) + ".restoring"
 	if err := os.MkdirAll(filepath.Dir(work), 0o755); err != nil {
@@ -122,6 +135,23 @@ func Restore(cfg RestoreConfig) (*Restored, error) {
 		return nil, err
 	}
 	return restored, PlaceSnapshot(work, cfg.Dir)
+}
+
+// skipUsedRevisions keeps fencing tokens from going backwards. It skips one revision for each microsecond since the
+// snapshot, which is more than any cluster writes. So a later restore of the same snapshot also starts above an earlier
+// one.
+func (c *RestoreConfig) skipUsedRevisions(b *kvpb.Beginning) error {
+	elapsed := c.UnixMicros() - b.TakenUnixMicros
+	if elapsed < -restoreClockMargin.Microseconds() {
+		return &base.Refused{
+			For:     base.RefusedState,
+			Reason:  "this machine's clock is behind the time of the snapshot, so revisions could be used twice",
+			Instead: "correct the clock",
+		}
+	}
+	c.BumpRevision = max(c.BumpRevision, max(elapsed, 0)+restoreClockMargin.Microseconds())
+	c.MarkCompacted = true
+	return nil
 }
 
 // checkAbsent returns an error if dir has any contents.
@@ -171,25 +201,29 @@ func writeStore(cfg *RestoreConfig, dir string, contents *Contents) (_ *Restored
 	}
 	id.ClusterId, id.NodeId = store.RandomID(), sysrecords.FounderID
 	id.ClusterCreatedUnixMicros = contents.Beginning.ClusterCreatedUnixMicros
-	r := &restorer{cfg: cfg, eng: eng, id: id, lastID: base.FirstFreeID - 1}
-	f, err := os.Open(cfg.File)
+	r := &restorer{cfg: cfg, eng: eng, id: id, contents: contents, lastID: base.FirstFreeID - 1}
+	visitor := &snapfile.Visitor{Keyspace: r.keyspace, Leases: r.leases, Version: r.version, KeyspaceEnd: r.endKeyspace}
+	err = readSnapshot(cfg.File, cfg.Identities, func(file io.Reader) error {
+		_, err := snapfile.Read(file, visitor)
+		return err
+	})
 	if err != nil {
 		return nil, err
 	}
-	defer f.Close()
-	visitor := &snapfile.Visitor{Keyspace: r.keyspace, Leases: r.leases, Version: r.version, KeyspaceEnd: r.endKeyspace}
-	if _, err := snapfile.Read(f, visitor); err != nil {
+	records, err := r.sysRecords(dir)
+	if err != nil {
 		return nil, err
 	}
-	return &Restored{ClusterID: id.ClusterId, File: contents, Ahead: r.ahead}, r.finish()
+	return &Restored{ClusterID: id.ClusterId, File: contents, Ahead: r.ahead}, r.finish(records)
 }
 
 // restorer writes the contents of a file to a store.
 type restorer struct {
-	cfg    *RestoreConfig
-	eng    engine.Engine
-	id     *metapb.StoreIdentity
-	lastID uint64 // highest keyspace id
+	cfg      *RestoreConfig
+	eng      engine.Engine
+	id       *metapb.StoreIdentity
+	contents *Contents
+	lastID   uint64 // highest keyspace id
 
 	keyspaceID base.KeyspaceID
 	current    *kvpb.Keyspace
@@ -219,6 +253,11 @@ func (r *restorer) keyspace(k *kvpb.Keyspace) error {
 		return err
 	}
 	rangeID := base.RangeID(base.FirstFreeID + len(r.keyspaces))
+	for _, rec := range r.contents.keyspaceRecords { // shard groups keep the IDs of their ranges, so all keyspaces do
+		if rec.KeyspaceId == k.KeyspaceId {
+			rangeID = base.RangeID(rec.First.GetRangeId())
+		}
+	}
 	r.keyspaces = append(r.keyspaces, &metapb.KeyspaceRecord{
 		KeyspaceId:        uint64(r.keyspaceID),
 		Name:              k.Name,
@@ -247,7 +286,7 @@ func (r *restorer) rangeID() base.RangeID {
 	if r.keyspaceID == base.KeyspaceDefault {
 		return base.RangeDefault
 	}
-	return base.RangeID(base.FirstFreeID - 1 + len(r.keyspaces))
+	return base.RangeID(r.keyspaces[len(r.keyspaces)-1].First.RangeId)
 }
 
 // leases writes leases to the keyspace's only range. It clears their spans, because that range holds all their keys.
@@ -351,10 +390,21 @@ func (r *restorer) endKeyspace(e *kvpb.KeyspaceEnd) error {
 	return r.commit()
 }
 
-// finish writes the keyspace records, and then the identity.
-func (r *restorer) finish() error {
+// sysRecords returns the contents of `sys`. dir is the directory of the new store.
+func (r *restorer) sysRecords(dir string) (all []*mvccpb.KeyValue, err error) {
+	if r.contents.IsComplete() {
+		createKeys := func() ([]byte, error) { return r.cfg.CreateKeys(dir) }
+		all, err = (&recordRestorer{contents: r.contents, createKeys: createKeys}).restoreAll()
+	} else {
+		all, err = sysrecords.KeyspaceRecords(r.keyspaces, r.lastID)
+	}
+	return append(all, &mvccpb.KeyValue{Key: sysrecords.RestoredKey()}), err
+}
+
+// finish writes the records of `sys`, and then the identity.
+func (r *restorer) finish(records []*mvccpb.KeyValue) error {
 	assert.Debug(r.batch == nil, "a restored store becomes valid before all its data is written")
-	sys, err := r.writeKeyspaceRecords()
+	sys, err := r.writeRecords(records)
 	if err != nil {
 		return err
 	}
@@ -371,8 +421,8 @@ func (r *restorer) finish() error {
 	return store.BootstrapRanges(r.eng, r.id, nil, r.ranges)
 }
 
-// writeKeyspaceRecords writes the keyspace records to `sys`, and returns its new counters.
-func (r *restorer) writeKeyspaceRecords() (eval.Counters, error) {
+// writeRecords writes records to `sys`, and returns its new counters.
+func (r *restorer) writeRecords(recs []*mvccpb.KeyValue) (eval.Counters, error) {
 	env := eval.Env{
 		Keyspace:  base.KeyspaceSys,
 		Counters:  eval.FirstCounters(),
@@ -381,10 +431,6 @@ func (r *restorer) writeKeyspaceRecords() (eval.Counters, error) {
 	b := r.eng.NewIndexedBatch()
 	defer b.Close()
 	applier := eval.NewApplier(b)
-	recs, err := sysrecords.KeyspaceRecords(r.keyspaces, r.lastID)
-	if err != nil {
-		return env.Counters, err
-	}
 	for _, rec := range recs {
 		if _, err := applier.Put(&env, rec.Key, rec.Value); err != nil {
 			return env.Counters, errors.Join(err, applier.Close())

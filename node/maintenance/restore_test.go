@@ -8,6 +8,9 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
+
+	"filippo.io/age"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
@@ -263,4 +266,47 @@ func TestFailedRestoreChangesNothing(t *testing.T) {
 	if _, err := os.Stat(other + ".restoring"); err != nil {
 		t.Errorf("directory of the unfinished restore: got error %v, want it unchanged", err)
 	}
+}
+
+// writeCompleteSnapshot writes an encrypted snapshot with one record of `sys`, and returns the configuration for it.
+func writeCompleteSnapshot(t *testing.T, key string, taken time.Time) RestoreConfig {
+	identity, err := age.GenerateX25519Identity()
+	must(t, err)
+	var file bytes.Buffer
+	encrypted, err := encrypt(&file, []string{identity.Recipient().String()})
+	must(t, err)
+	w, err := snapfile.NewWriter(encrypted, &kvpb.Beginning{SealKey: []byte{1}, TakenUnixMicros: taken.UnixMicro()})
+	must(t, err)
+	must(t, w.Records([]*kvpb.Record{{Key: []byte(key), Value: make([]byte, 200_000)}})) // several chunks of age
+	must(t, w.Keyspace(&kvpb.Keyspace{Name: "default", Single: true, Revision: 1}))
+	must(t, errors.Join(w.EndKeyspace(-1), w.Close(), encrypted.Close()))
+	dir := t.TempDir()
+	cfg := RestoreConfig{File: filepath.Join(dir, "file"), Dir: filepath.Join(dir, "store")}
+	cfg.Identities = []age.Identity{identity}
+	must(t, os.WriteFile(cfg.File, file.Bytes(), 0o600))
+	return cfg
+}
+
+func TestRestoreOfCompleteSnapshotRefuses(t *testing.T) {
+	now := time.Now()
+	intact := func() RestoreConfig { return writeCompleteSnapshot(t, "config/a", now) }
+	withoutKey, otherKey, truncated := intact(), intact(), intact()
+	withoutKey.Identities, otherKey.Identities = nil, truncated.Identities
+	must(t, os.Truncate(truncated.File, 150_000))
+	for want, cfg := range map[string]RestoreConfig{
+		"give its private key":       withoutKey,
+		"encrypted for other keys":   otherKey,
+		"failed to decrypt":          truncated,
+		"this version does not know": writeCompleteSnapshot(t, "novelty/a", now),
+		"clock is behind":            writeCompleteSnapshot(t, "config/a", now.Add(time.Hour)),
+	} {
+		if _, err := Restore(cfg); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want an error with %q", err, want)
+		}
+		if _, err := os.Stat(cfg.Dir); err == nil {
+			t.Errorf("%s: the restore has left a store", want)
+		}
+	}
+	_, err := Restore(intact())
+	must(t, err)
 }

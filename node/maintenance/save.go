@@ -36,6 +36,7 @@ type Source struct {
 	Keyspaces func(context.Context) ([]*metapb.KeyspaceRecord, error) // created by users
 	Pin       func() *store.Pin
 	Beginning *kvpb.Beginning
+	Records   []*kvpb.Record // of `sys`; only for a complete snapshot
 }
 
 // keyspaceAt is a keyspace with the revision at which it is saved.
@@ -50,8 +51,8 @@ type keyspaceAt struct {
 // memory for a few pages, whatever the size of the data. restore.go creates the store of a new cluster from a snapshot.
 //
 // A snapshot contains `default` and every keyspace created by users, each at one revision: all versions from the last
-// compaction up to that revision, and the leases. It contains nothing of Cairn's own: no nodes, policies, operations or
-// range bounds. A cluster restored from it has one node, and a single range per keyspace. Other nodes join it, and
+// compaction up to that revision, and the leases. Only a complete snapshot also has Cairn's own records (see
+// Maintenance.SaveCluster). A restored cluster has one node, and a single range per keyspace. Other nodes join it, and
 // large ranges split, as in any new cluster.
 //
 // Revisions, versions and lease ids are preserved, so that clients can continue with those they remember. Revisions of
@@ -66,6 +67,9 @@ func Save(ctx context.Context, src *Source, w io.Writer) error {
 	defer pin.Close()
 	out, err := snapfile.NewWriter(w, src.Beginning)
 	if err != nil {
+		return err
+	}
+	if err := out.Records(src.Records); err != nil {
 		return err
 	}
 	for i := range spaces {

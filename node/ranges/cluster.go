@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
@@ -26,6 +27,14 @@ func (c cluster) CreateReplicas(ctx context.Context, node base.NodeID, rec *meta
 		FirstShard: uint32(first),
 	})
 	return err
+}
+
+// listUnclaimed is KeyspacesConfig.ListUnclaimed.
+func (c cluster) listUnclaimed(ctx context.Context, node base.NodeID, group string) ([]*clusterpb.FoundCopy, error) {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	resp, err := nodepb.NewShardsClient(c.Conn(node)).ListUnclaimed(ctx, &nodepb.ListUnclaimedRequest{Group: group})
+	return resp.GetCopies(), err
 }
 
 // RemoveReplica implements Cluster.

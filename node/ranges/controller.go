@@ -146,12 +146,13 @@ func New(cfg Config, s *store.Store, rt *router.Router, p Peers, n router.Nodes,
 	c.publisher = newPublisher(rt, s.Has, cfg.Logger)
 	c.reports = NewReports(s.Incarnation(), c.measure)
 	c.keyspaces = NewKeyspaces(KeyspacesConfig{
-		Cluster:    cluster{rt},
-		Nodes:      c.candidates,
-		Health:     cfg.Health,
-		UnixMicros: cfg.UnixMicros,
-		NamesFile:  cfg.NamesFile,
-		Logger:     cfg.Logger,
+		Cluster:       cluster{rt},
+		Nodes:         c.candidates,
+		Health:        cfg.Health,
+		ListUnclaimed: cluster{rt}.listUnclaimed,
+		UnixMicros:    cfg.UnixMicros,
+		NamesFile:     cfg.NamesFile,
+		Logger:        cfg.Logger,
 	})
 	return c
 }

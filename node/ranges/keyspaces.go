@@ -20,7 +20,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/meta/recovery"
 	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -49,8 +51,10 @@ type KeyspacesConfig struct {
 	// the others in down.
 	Nodes func(ctx context.Context) (up, down []*metapb.NodeRecord)
 	// Health returns the latest report about the disks and storages of the nodes. It is optional.
-	Health     func() []*metapb.NodeHealth
-	UnixMicros func() int64
+	Health func() []*metapb.NodeHealth
+	// ListUnclaimed returns the copies of a group that a node's storage holds without a claim.
+	ListUnclaimed func(ctx context.Context, node base.NodeID, group string) ([]*clusterpb.FoundCopy, error)
+	UnixMicros    func() int64
 	// NamesFile keeps the IDs of all keyspace names, in case `sys` has no quorum when the node starts.
 	NamesFile string
 	Logger    *slog.Logger
@@ -97,23 +101,31 @@ func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceReq
 	if err != nil || req.DryRun {
 		return nil, err
 	}
+	if req.Rediscover {
+		return rec.KeyspaceRecord, nil
+	}
+	return m.activate(ctx, rec)
+}
+
+// activate creates the ranges of a keyspace that is being created, and then marks it as active.
+func (m *Keyspaces) activate(ctx context.Context, rec *storedKeyspace) (_ *metapb.KeyspaceRecord, err error) {
 	active := proto.CloneOf(rec.KeyspaceRecord)
-	active.State = metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE
+	active.State, active.Rediscovery = metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE, nil
 	written := false
 	if err = m.createRanges(ctx, rec.KeyspaceRecord); err == nil {
-		written, err = m.write(ctx, req.Name, rec.revision, active)
+		written, err = m.write(ctx, rec.Name, rec.revision, active)
 	}
 	if !written {
 		// Another request may have finished or dropped the keyspace, after which nodes refuse to create replicas.
-		switch current, readErr := m.read(ctx, req.Name); {
+		switch current, readErr := m.read(ctx, rec.Name); {
 		case readErr != nil || current != nil && current.revision == rec.revision:
 			return nil, cmp.Or(err, readErr)
 		case current == nil || current.KeyspaceId != active.KeyspaceId || current.State != active.State:
-			return nil, status.Errorf(codes.Aborted, "keyspace %s was dropped during its creation", req.Name)
+			return nil, status.Errorf(codes.Aborted, "keyspace %s was dropped during its creation", rec.Name)
 		}
 	}
 	m.cfg.Logger.Info("keyspace created",
-		"name", req.Name, "id", base.KeyspaceID(active.KeyspaceId), "range", active.First.RangeId)
+		"name", rec.Name, "id", base.KeyspaceID(active.KeyspaceId), "range", active.First.RangeId)
 	return active, nil
 }
 
@@ -133,6 +145,9 @@ func (m *Keyspaces) createRanges(ctx context.Context, rec *metapb.KeyspaceRecord
 func checkCreate(req *clusterpb.CreateKeyspaceRequest) error {
 	if err := sysrecords.CheckKeyspaceName(req.Name); err != nil {
 		return err
+	}
+	if req.Rediscover && req.ShardGroup == nil {
+		return status.Error(codes.InvalidArgument, "only a shard group can be rediscovered")
 	}
 	p := &metapb.PolicyRecord{KeyspaceId: base.FirstFreeID, Placement: req.Placement}
 	if req.ShardGroup != nil {
@@ -159,6 +174,11 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 				return nil, err
 			}
 		}
+		if rec == nil {
+			if err := m.checkNoSurvivors(ctx, req); err != nil {
+				return nil, err
+			}
+		}
 		switch {
 		case rec == nil && req.DryRun:
 			_, err := m.awaitLayout(ctx, req)
@@ -167,7 +187,10 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 		case rec.State == metapb.KeyspaceState_KEYSPACE_STATE_DROPPING:
 			return nil, status.Errorf(codes.FailedPrecondition,
 				"keyspace %s is being dropped: wait for the end, or run cairn keyspace drop %[1]s again", req.Name)
-		case rec.State == metapb.KeyspaceState_KEYSPACE_STATE_CREATING:
+		case rec.Rediscovery != nil && !req.Rediscover:
+			return nil, status.Errorf(codes.FailedPrecondition,
+				"shard group %s waits for its copies: run cairn shard-group rediscover %[1]s", req.Name)
+		case rec.Rediscovery != nil, rec.State == metapb.KeyspaceState_KEYSPACE_STATE_CREATING && !req.Rediscover:
 			return rec, m.checkResume(ctx, rec.KeyspaceRecord, req)
 		default:
 			return nil, status.Errorf(codes.AlreadyExists,
@@ -286,10 +309,13 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
 		})
 	}
+	if req.Rediscover {
+		recovery.AwaitRediscovery(rec)
+	}
 	return &storedKeyspace{KeyspaceRecord: rec}, nil
 }
 
-func rangeCount(rec *metapb.KeyspaceRecord) int { return rangesOf(rec.ShardGroup) }
+func rangeCount(rec *metapb.KeyspaceRecord) int { return max(1, reshard.InitialShards(rec)) }
 
 // rangesOf returns the number of ranges with which a keyspace starts. g is nil unless the keyspace is a shard group.
 func rangesOf(g *metapb.ShardGroup) int { return max(1, int(g.GetShards())) }

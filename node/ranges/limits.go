@@ -71,6 +71,10 @@ const (
 	// maxShards limits the shards of a group. Some commands read all descriptors of a group at once, which is 20 MB at
 	// this limit.
 	maxShards = 100_000
+	// concurrentListings limits the nodes that a rediscovery asks for their copies at once.
+	concurrentListings = 32
+	// listedObstacles limits the reasons in the refusal of a rediscovery. A dry run returns all.
+	listedObstacles = 5
 	// publishBatch limits the descriptors in one write to the index: about 100 KB.
 	publishBatch = 1000 // varies in [2, 1000]
 	// After a write to the index, a node collects changes for publishPause per written shard, up to maxPublishPause. So

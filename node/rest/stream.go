@@ -28,8 +28,9 @@ const (
 // downloads lists the streams that carry a file, with the field that holds its parts. All other streams become
 // server-sent events.
 var downloads = map[string]protoreflect.Name{
-	pb.Maintenance_Snapshot_FullMethodName:     "blob",
-	clusterpb.Recovery_Snapshot_FullMethodName: "chunk",
+	pb.Maintenance_Snapshot_FullMethodName:        "blob",
+	clusterpb.Recovery_Snapshot_FullMethodName:    "chunk",
+	clusterpb.Recovery_SaveCluster_FullMethodName: "chunk",
 }
 
 // stream answers with a server stream. It waits for the first message, so that a refusal gets its HTTP status.

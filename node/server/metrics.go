@@ -82,9 +82,10 @@ type Member struct {
 	Failovers          uint64               // the failovers in which this node has voted
 	Peers              []Peer
 
-	Problems map[clusterpb.ProblemKind]int // of the whole cluster; nil: this node has not counted them
-	Promises []*clusterpb.Promise          // set together with Problems
-	Drills   []diagnosis.LastDrill         // set together with Problems
+	Problems  map[clusterpb.ProblemKind]int // of the whole cluster; nil: this node has not counted them
+	Promises  []*clusterpb.Promise          // set together with Problems
+	Snapshots ScheduledSnapshots
+	Drills    []diagnosis.LastDrill // set together with Problems
 
 	Decided, Done, GivenUp, Held uint64 // this node's placement decisions, by outcome
 	UnderWay, Withheld           int    // placement changes that are in progress, and that are blocked
@@ -98,6 +99,13 @@ type Member struct {
 	WatchStreams, Watches, WatchesBehind int // WatchesBehind counts the streams that wait for a slow client
 	WatchEvents, WatchResponses          uint64
 	WatchPulls, WatchCloses, WatchFailed uint64
+}
+
+// ScheduledSnapshots describes the snapshots that this node saves according to the policy snapshots.
+type ScheduledSnapshots struct {
+	Active, Overdue bool
+	Newest          time.Time // zero if there is none
+	Failures        uint64
 }
 
 // Peer is a node to which this one keeps a connection.
@@ -169,6 +177,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		s.problems(m.Problems)
 		s.promises(m.Promises)
 		s.drills(m.Drills)
+		s.scheduledSnapshots(m.Snapshots)
 		s.watches(m)
 		s.shardGroups(m)
 		s.etcd(m)

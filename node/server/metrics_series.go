@@ -119,6 +119,25 @@ func (s *sink) drills(all []diagnosis.LastDrill) {
 	}
 }
 
+func (s *sink) scheduledSnapshots(state ScheduledSnapshots) {
+	if !state.Active {
+		return
+	}
+	var newest, overdue float64
+	if !state.Newest.IsZero() {
+		newest = float64(state.Newest.Unix())
+	}
+	if state.Overdue {
+		overdue = 1
+	}
+	s.gauge("cairn_scheduled_snapshot_timestamp_seconds",
+		"When the node took its newest scheduled snapshot; 0 if it has none. The nodes that save snapshots report it.",
+		newest)
+	s.gauge("cairn_scheduled_snapshot_overdue", "1 if a scheduled snapshot has been due for over 15 minutes.", overdue)
+	s.counter("cairn_scheduled_snapshot_failures_total", "Failed attempts to save a scheduled snapshot.",
+		state.Failures)
+}
+
 func (s *sink) shardGroups(m *Member) {
 	groups := slices.Sorted(maps.Keys(m.GroupShards))
 	for _, name := range groups[:min(len(groups), MaxMetricsKeyspaces)] {

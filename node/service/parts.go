@@ -89,6 +89,7 @@ type Watches interface {
 type Keyspaces interface {
 	Find(ctx context.Context, name string) (base.KeyspaceID, error)
 	Create(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*metapb.KeyspaceRecord, error)
+	Rediscover(context.Context, *clusterpb.RediscoverRequest) (*clusterpb.RediscoverResponse, error)
 	Drop(ctx context.Context, name string) (ranges int, err error)
 	List(ctx context.Context) ([]*metapb.KeyspaceRecord, error)
 	Convert(ctx context.Context, name string, to metapb.Conversion) error
@@ -143,6 +144,7 @@ type Maintenance interface {
 		send func(*clusterpb.CheckResponse) error,
 	) error
 	Snapshot(ctx context.Context, w io.Writer) error
+	SaveCluster(ctx context.Context, recipients []string, w io.Writer) error
 	SnapshotLocal(ctx context.Context, w io.Writer) error
 	Survey(ctx context.Context) (*clusterpb.Survey, error)
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/assert"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/shard"
 )
@@ -41,6 +42,28 @@ func (cl *claim) checkUnclaimed(ctx context.Context) error {
 	return nil
 }
 
+// setLateSurvivorAside must precede the first call for a new copy of a rediscovered shard. The storage may still have
+// the shard from the lost cluster, and no election has compared that data. It may have writes that the shard lacks, so
+// neither Follow nor a later Drop may get it. The claim is locked.
+func (cl *claim) setLateSurvivorAside(ctx context.Context, d *metapb.RangeDescriptor) error {
+	c := cl.copy
+	if cl.stored() != nil || d.Shard.Rediscovery == nil || d.ShardLeader == nil || c.group == nil {
+		return nil
+	}
+	all, err := c.group.Storage.Status(ctx, c.shard)
+	if err != nil || c.group.IsDataless() || len(all) == 0 || all[0].Held.Missing {
+		return err
+	}
+	isSurvivor := cl.registry.owner(c.shardName) == nil && all[0].Accepted.Recoveries() < d.Recovery
+	if !isSurvivor || cl.conflictsWith(&all[0]) {
+		return nil
+	}
+	if err := c.setAside(ctx, c.shard, nil /* note */, "it is from before the rediscovery of the shard"); err != nil {
+		return fmt.Errorf("the storage has data from the lost cluster, which must be moved away: %w", err)
+	}
+	return c.group.Storage.Drop(ctx, c.shard)
+}
+
 // conflictsWith reports whether an unclaimed copy has the ID or some keys of this one, but is not the same shard.
 func (cl *claim) conflictsWith(st *shard.Status) bool {
 	c := cl.copy
@@ -54,7 +77,9 @@ func (cl *claim) makeRoom(ctx context.Context, st *shard.Status) error {
 	found := &metapb.ShardCopy{KeyspaceId: c.part.KeyspaceId, Shard: uint32(st.ID)}
 	found.Start, found.End = []byte(st.Span.Start), []byte(st.Span.End)
 	f := &reshard.ClaimFacts{Node: c.host.node, Claim: found}
-	f.Copies = map[uint32]reshard.OutdatedCopy{found.Shard: {Position: positionOf(st.Held.Position)}}
+	f.Copies = map[uint32]reshard.OutdatedCopy{
+		found.Shard: {Position: positionOf(st.Held.Position), Whole: st.Held.Whole},
+	}
 	if err := c.host.readIndex(ctx, f); err != nil {
 		return err
 	}
@@ -82,7 +107,11 @@ func (cl *claim) setUnclaimedAside(ctx context.Context, f *reshard.ClaimFacts, r
 	if d == nil || !reshard.IsRecovering(d) && c.host.askHolders(ctx, d) == nil {
 		return errors.New(reason)
 	}
-	if err := c.setAside(ctx, id, nil /* note */, "this node never requested it, and "+reason); err != nil {
+	var note *kvpb.KeptCopy
+	if old := f.Copies[f.Claim.Shard]; old.Whole && d.Shard.Rediscovery != nil { // it is a copy of the same group
+		note = &kvpb.KeptCopy{Claim: f.Claim, Position: old.Position.Proto()}
+	}
+	if err := c.setAside(ctx, id, note, "this node never requested it, and "+reason); err != nil {
 		return err
 	}
 	return c.group.Storage.Drop(ctx, id)

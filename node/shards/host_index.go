@@ -128,3 +128,11 @@ func (h *host) askHolders(ctx context.Context, d *metapb.RangeDescriptor) *metap
 	}
 	return nil
 }
+
+// isRestored reports whether the cluster comes from a snapshot. It returns false if `sys` does not answer.
+func (h *host) isRestored(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	kv, err := sysrecords.Get(ctx, h.router, sysrecords.RestoredKey())
+	return err == nil && kv.ModRevision != 0
+}

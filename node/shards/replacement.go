@@ -147,6 +147,9 @@ func (rp *replacer) goBackIfAbandoned(ctx context.Context, f leadership.Facts) e
 // enterEpoch makes sure that the storage has the data that an epoch belongs to. It must precede Fence and Follow, and a
 // copy leads only after Fence. The claim is locked.
 func (rp *replacer) enterEpoch(ctx context.Context, d *metapb.RangeDescriptor, epoch uint64) error {
+	if err := rp.claim.setLateSurvivorAside(ctx, d); err != nil {
+		return err
+	}
 	if rp.claim.stored().GetReplicaId() == 0 {
 		if err := rp.claim.checkUnclaimed(ctx); err != nil {
 			return err

@@ -27,11 +27,12 @@ import (
 
 // Config configures Shards.
 type Config struct {
-	Node   base.NodeID
-	Groups []Group
-	Events *events.Log     // nil: events are discarded
-	Hosts  *hosts.Resolver // resolves the endpoints of databases; nil: a new one, which stores nothing
-	Logger *slog.Logger
+	Node      base.NodeID
+	ClusterID uint64
+	Groups    []Group
+	Events    *events.Log     // nil: events are discarded
+	Hosts     *hosts.Resolver // resolves the endpoints of databases; nil: a new one, which stores nothing
+	Logger    *slog.Logger
 }
 
 // Shards runs the copies of shards on this node. It is safe for concurrent use. The methods that report changes do not
@@ -77,7 +78,7 @@ func New(cfg Config, st *store.Store, rt *router.Router, n router.Nodes) (*Shard
 	s.registry = newRegistry(h, s.newCopy)
 	s.resharder = newResharder(h, s.registry)
 	for _, g := range cfg.Groups {
-		if err := s.addGroup(g); err != nil {
+		if err := s.addGroup(g, cfg.ClusterID); err != nil {
 			cancel()
 			return nil, err
 		}
@@ -205,7 +206,7 @@ func (s *Shards) Own(ctx context.Context, req *clusterpb.OwnRequest) (*clusterpb
 }
 
 // addGroup sets up the storage and the monitor of a group. The store must not have started.
-func (s *Shards) addGroup(cfg Group) (err error) {
+func (s *Shards) addGroup(cfg Group, cluster uint64) (err error) {
 	g := &localGroup{
 		Group:        cfg,
 		backupSlots:  semaphore.NewWeighted(concurrentBackups),
@@ -214,12 +215,14 @@ func (s *Shards) addGroup(cfg Group) (err error) {
 	switch {
 	case g.Socket != "":
 		g.agent, err = agentclient.New(agentclient.Config{
-			Node:   s.host.node,
-			Group:  g.Name,
-			Socket: g.Socket,
-			Store:  s.host.store,
-			Events: s.host.events,
-			Logger: s.host.logger,
+			Node:       s.host.node,
+			ClusterID:  cluster,
+			IsRestored: s.host.isRestored,
+			Group:      g.Name,
+			Socket:     g.Socket,
+			Store:      s.host.store,
+			Events:     s.host.events,
+			Logger:     s.host.logger,
 		})
 		if err != nil {
 			return err

@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
@@ -112,4 +114,34 @@ func (s *Shards) Replace(ctx context.Context, req *nodepb.ReplaceRequest) (*node
 		return nil, errors.New(reasonOf(err))
 	}
 	return &nodepb.ReplaceResponse{Progress: agentwire.EncodeProgress(p)}, nil
+}
+
+// ListUnclaimed implements nodepb.ShardsServer.
+func (s *Shards) ListUnclaimed(
+	ctx context.Context, req *nodepb.ListUnclaimedRequest,
+) (*nodepb.ListUnclaimedResponse, error) {
+	i := slices.IndexFunc(s.host.groups, func(g *localGroup) bool { return g.Name == req.Group })
+	if i < 0 {
+		return nil, errNoStorage
+	}
+	all, err := s.host.groups[i].Storage.Status(ctx)
+	if err != nil {
+		return nil, errors.New(reasonOf(err))
+	}
+	resp := &nodepb.ListUnclaimedResponse{}
+	for _, st := range all {
+		if st.Held.Missing || s.registry.owner(shardName{req.Group, st.ID}) != nil {
+			continue
+		}
+		resp.Copies = append(resp.Copies, &clusterpb.FoundCopy{
+			NodeId:   uint64(s.host.node),
+			Shard:    uint32(st.ID),
+			Start:    []byte(st.Span.Start),
+			End:      []byte(st.Span.End),
+			Whole:    st.Held.Whole,
+			Position: positionOf(st.Held.Position).Proto(),
+			Accepted: uint64(st.Accepted),
+		})
+	}
+	return resp, nil
 }

@@ -66,7 +66,9 @@ func DocumentVersions(ctx context.Context, r Reader, name string) (versions []ui
 
 // DeletedDocumentCounterKey returns the key of the last version of a deleted document. A new document with the same
 // name continues from that number, because nodes tell versions apart by their numbers.
-func DeletedDocumentCounterKey(name string) []byte { return []byte("counter/config/" + name) }
+func DeletedDocumentCounterKey(name string) []byte { return []byte(deletedDocumentPrefix + name) }
+
+const deletedDocumentPrefix = "counter/config/"
 
 // ClusterVersionKey returns the key of the finalized version, which base.ClusterVersion decodes.
 func ClusterVersionKey() []byte { return []byte("cluster/version") }

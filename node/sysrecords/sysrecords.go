@@ -14,6 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 )
@@ -139,8 +140,10 @@ func (t *Txn) IfNotWrittenAfter(revision int64, start, end []byte) {
 	})
 }
 
-// Put writes a value.
+// Put writes a value. The key must belong to one of the Kinds.
 func (t *Txn) Put(key, value []byte) {
+	_, known := KindOf(key)
+	assert.Debug(known, "the record %q is missing in sysrecords.Kinds", key)
 	t.txn.Success = append(t.txn.Success, &pb.RequestOp{
 		Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, Value: value}},
 	})

@@ -2,6 +2,7 @@ package sysrecords
 
 import (
 	"context"
+	"strings"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
@@ -29,6 +30,24 @@ func GroupSecrets(ctx context.Context, r Reader, group string) ([]*mvccpb.KeyVal
 
 // GroupAuthorityKey returns the key of a clusterpb.GroupAuthorityRecord.
 func GroupAuthorityKey(group string) []byte { return []byte(groupAuthorityPrefix + group) }
+
+// GroupCredentials returns the records of the secrets and the CAs of all groups.
+func GroupCredentials(ctx context.Context, r Reader) ([]*mvccpb.KeyValue, error) {
+	secrets, err := GroupSecrets(ctx, r, "" /* group */)
+	if err != nil {
+		return nil, err
+	}
+	start, end := span(groupAuthorityPrefix)
+	authorities, err := List(ctx, r, start, end)
+	return append(secrets, authorities...), err
+}
+
+// GroupOfCredential returns the group in a GroupSecretKey or a GroupAuthorityKey.
+func GroupOfCredential(key []byte) string {
+	_, rest, _ := strings.Cut(string(key), "/")
+	group, _, _ := strings.Cut(rest, "/")
+	return group
+}
 
 // RetireGroupCredentials makes t delete the secrets and the CA of a group. The CA leaves a record without authorities,
 // which distrusts all numbers so far. Without that record, a node would take the CA for lost, and write its copy back.

@@ -27,6 +27,9 @@ const leaseFileVersion = 1
 // leaseWords is the size of the lease file in words: version, node and deadline, one epoch per slot, and the wait.
 const leaseWords = 3 + maxShards + 1
 
+// ownerClusterOffset is the position of leaseFile.cluster in leaseFile.owner, after the node.
+const ownerClusterOffset = 8
+
 // leaseFile records which copies may serve (see agentwire.Rights). It is mapped into memory, so that other processes of
 // the database can read it; docs/how-to/agents.md describes the layout, and leasememory.go the location.
 type leaseFile struct {
@@ -36,6 +39,7 @@ type leaseFile struct {
 	// owner is a small file on the disk that keeps the word node across reboots. A lock on it keeps a second agent from
 	// starting.
 	owner   *os.File
+	cluster uint64 // of the node that owns the storage; 0: unknown. Only owner stores it
 	version *atomic.Uint64
 	node    *atomic.Uint64 // ID of the node that owns the storage; 0 until the first Attach
 	rights  agentwire.Rights
@@ -59,6 +63,10 @@ func openLeaseFile(ctx context.Context, path string) (_ *leaseFile, err error) {
 	if err := platform.TryLock(owner); err != nil {
 		return nil, fmt.Errorf("another agent is running: %w", err)
 	}
+	cluster, err := readWord(owner, ownerClusterOffset)
+	if err != nil {
+		return nil, err
+	}
 	node, err := readOwner(path, owner)
 	if err == nil {
 		err = writeOwner(owner, node)
@@ -80,7 +88,7 @@ func openLeaseFile(ctx context.Context, path string) (_ *leaseFile, err error) {
 	if err != nil {
 		return nil, err
 	}
-	f.path, f.owner = path, owner
+	f.path, f.owner, f.cluster = path, owner, cluster
 	f.node.Store(node)
 	f.version.Store(leaseFileVersion)
 	return f, nil
@@ -102,6 +110,11 @@ func readOwner(path string, owner *os.File) (uint64, error) {
 		defer source.Close()
 		offset = 8
 	}
+	return readWord(source, offset)
+}
+
+// readWord returns the word at an offset of a file, or 0 if the file is shorter.
+func readWord(source *os.File, offset int64) (uint64, error) {
 	var word [8]byte
 	if _, err := source.ReadAt(word[:], offset); err != nil && !errors.Is(err, io.EOF) {
 		return 0, err
@@ -179,6 +192,18 @@ func (f *leaseFile) setNode(node uint64) error {
 		return err
 	}
 	f.node.Store(node)
+	return nil
+}
+
+// setCluster records the cluster of the node that owns the storage. It waits for the disk only if that cluster is new.
+func (f *leaseFile) setCluster(cluster uint64) error {
+	if f.cluster == cluster {
+		return nil
+	}
+	if _, err := f.owner.WriteAt(binary.NativeEndian.AppendUint64(nil, cluster), ownerClusterOffset); err != nil {
+		return err
+	}
+	f.cluster = cluster
 	return nil
 }
 

@@ -3,6 +3,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io/fs"
@@ -280,7 +281,7 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 	case !slices.Contains(req.Versions, agentwire.Version):
 		return status.Errorf(codes.Unimplemented, "the agent supports protocol version %d, the node %v",
 			agentwire.Version, req.Versions)
-	case owner != 0 && owner != req.NodeId:
+	case owner != 0 && owner != req.NodeId && !a.isLeftByLostCluster(req):
 		return status.Errorf(codes.PermissionDenied,
 			"the storage belongs to node %d, not %d: use another socket, or stop the database, move its data away, "+
 				"and delete %s",
@@ -299,13 +300,19 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 	assert.Debug(a.session == nil || a.session.ctx.Err() != nil && req.Session > a.session.id,
 		"a session starts before the previous one has ended, or is older than that one")
 	a.file.rights.Clear()
-	if err := a.file.setNode(req.NodeId); err != nil {
+	if err := cmp.Or(a.file.setNode(req.NodeId), a.file.setCluster(req.ClusterId)); err != nil {
 		return status.Errorf(codes.Unavailable, "cannot record the node that owns the storage: %v", err)
 	}
 	a.session = &session{id: req.Session, group: req.Group, notify: make(chan struct{}, 1)}
 	a.session.handingOver = map[uint32]uint64{}
 	a.session.ctx, a.session.end = context.WithCancel(context.Background())
 	return nil
+}
+
+// isLeftByLostCluster reports whether a node of a restored cluster may become the storage's owner. A new node of the
+// same cluster must not, because it has forgotten what the former owner has promised. The caller holds a.mu.
+func (a *server) isLeftByLostCluster(req *agentpb.AttachRequest) bool {
+	return req.Restored && req.ClusterId != a.file.cluster && (a.session == nil || a.session.ctx.Err() != nil)
 }
 
 // inSession refuses calls of other sessions, and cancels a call when its session ends.

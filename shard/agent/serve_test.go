@@ -233,6 +233,39 @@ func TestRestartKeepsOwnerAndEndsRights(t *testing.T) {
 	n.want(codes.PermissionDenied, err)
 }
 
+func TestOnlyNodeOfRestoredClusterTakesStorageOver(t *testing.T) {
+	lost, _ := leading(t)
+	attach := func(n *node, id, cluster uint64, restored bool) error {
+		_, err := n.Attach(t.Context(), &agentpb.AttachRequest{
+			NodeId:    id,
+			ClusterId: cluster,
+			Restored:  restored,
+			Session:   101,
+			Versions:  []uint32{agentwire.Version},
+		})
+		return err
+	}
+	lost.want(codes.PermissionDenied, attach(lost, 2, 7, true)) // the former owner still runs
+	for _, suffix := range []string{".lease", ".lease.node"} {
+		raw, err := os.ReadFile(lost.socket + suffix)
+		lost.want(codes.OK, err)
+		lost.want(codes.OK, os.WriteFile(lost.socket+"2"+suffix, raw, 0o600))
+	}
+	n := serve(t, lost.socket+"2")
+	n.want(codes.PermissionDenied, attach(n, 2, 7, false))
+	n.want(codes.OK, attach(n, 2, 7, true))
+	ctx, cancel := context.WithCancel(t.Context())
+	ctx = metadata.AppendToOutgoingContext(ctx, agentwire.SessionHeader, "101")
+	watch, err := n.Watch(ctx, &agentpb.WatchRequest{})
+	n.want(codes.OK, err)
+	_, err = watch.Recv()
+	n.want(codes.OK, err)
+	cancel() // ends the session, for which the agent would wait
+	n.stop()
+	n = serve(t, n.socket)
+	n.want(codes.PermissionDenied, attach(n, 3, 7, true)) // a node of the restored cluster has lost its store
+}
+
 func TestNotifyReachesNode(t *testing.T) {
 	n, watch := leading(t)
 	n.db.led.Load().Notify()

@@ -34,6 +34,7 @@ func (m *managedCopy) status() shard.Status {
 	st := shard.Status{
 		ID:         m.id,
 		Held:       held,
+		Accepted:   v.ledger.Epoch,
 		Bytes:      v.seen.Bytes,
 		Followers:  v.followers,
 		Conditions: m.conditions(v),

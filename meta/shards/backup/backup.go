@@ -254,7 +254,7 @@ func (p *Planner) scheduled() (jobs []Job) {
 			jobs = append(jobs, Job{Since: p.scheduledSince})
 		default:
 			// policies are checked before they are stored
-			if at, err := nextTime(schedule, finished(last)); err == nil {
+			if at, err := NextTime(schedule, finished(last)); err == nil {
 				jobs = append(jobs, Job{at, incremental})
 			}
 		}

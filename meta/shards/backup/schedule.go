@@ -10,12 +10,12 @@ import (
 
 // CheckSchedule returns an error unless text is a cron schedule that names some time.
 func CheckSchedule(text string) error {
-	_, err := nextTime(text, time.Unix(0, 0))
+	_, err := NextTime(text, time.Unix(0, 0))
 	return err
 }
 
-// nextTime returns the first time of a schedule that is later than after.
-func nextTime(text string, after time.Time) (time.Time, error) {
+// NextTime returns the first time of a schedule that is later than after.
+func NextTime(text string, after time.Time) (time.Time, error) {
 	if strings.Contains(text, "TZ=") { // nodes may have different tables of time zones, or none
 		return time.Time{}, errors.New("schedules are in UTC")
 	}

@@ -158,8 +158,11 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 
 // adoptionBlocker returns the reason why a shard cannot get its first leader yet, or "". It matters when the shard
 // adopts an existing database. That data was never replicated to a majority, so all copies must answer, and only one
-// copy may have data.
+// copy may have data. All copies of a rediscovered shard must answer too, because they need not be the former voters.
 func (c *Copy) adoptionBlocker(f Facts) string {
+	if desc.IsRediscovering(f.Descriptor) && !f.Descriptor.Shard.AcceptLoss && len(c.unansweredCopies(f)) > 0 {
+		return "all rediscovered copies must report what they hold; to do without one, see cairn shard recover"
+	}
 	withData := 0
 	for _, h := range c.answers {
 		if h.Position != (Position{}) {
@@ -172,12 +175,17 @@ func (c *Copy) adoptionBlocker(f Facts) string {
 	case withData > 1:
 		return "several nodes have a database to adopt: back them up, drop the group, which may delete them, " +
 			"and create it again with only one database"
-	case slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool {
-		return isVoter(r) && r.Kind == desc.Copy && !c.voterHasAnswered(f, base.ReplicaID(r.ReplicaId))
-	}):
+	case len(c.unansweredCopies(f)) > 0:
 		return "all copies must answer before a database is adopted"
 	}
 	return ""
+}
+
+// unansweredCopies is unanswered without the witnesses.
+func (c *Copy) unansweredCopies(f Facts) []base.ReplicaID {
+	return slices.DeleteFunc(c.unanswered(f), func(id base.ReplicaID) bool {
+		return desc.Replica(f.Descriptor, id).Kind != desc.Copy
+	})
 }
 
 // voterHasAnswered reports whether a replica is a voter and has answered Fence. The answers of learners do not count,
@@ -202,6 +210,8 @@ func (c *Copy) openEpoch(f Facts, own Held) Step {
 	}
 	if last := f.Descriptor.GetShardLeader(); last != nil && last.Epoch>>termBits < f.Descriptor.Recovery {
 		l.History += lostLeaders
+	} else if desc.IsRediscovering(f.Descriptor) && own.Position != (Position{}) {
+		l.History = max(l.History, f.Descriptor.Shard.Rediscovery.History) + lostLeaders
 	}
 	l.History++
 	c.chosen = true // a storage that restarts from now on may no longer hold what it answered

@@ -152,10 +152,11 @@ func (c *Copy) transferToAny(replicas []base.ReplicaID, reason string) Step {
 func (c *Copy) takeOverByPosition(f Facts) Step {
 	var best *metapb.Replica
 	var missing []base.ReplicaID
+	needsAll := f.Descriptor.ShardLeader == nil && !(desc.IsRediscovering(f.Descriptor) && c.acceptLoss)
 	for _, r := range f.Descriptor.Replicas {
 		switch h, answered := c.answers[idOf(r)]; {
 		case !isVoter(r) || r.Kind != desc.Copy:
-		case !answered && (f.Descriptor.ShardLeader == nil || !slices.Contains(f.Down, idOf(r))):
+		case !answered && (needsAll || !slices.Contains(f.Down, idOf(r))):
 			missing = append(missing, idOf(r))
 		case isComplete(f.Descriptor, h) && (best == nil || c.outranks(f, r, best)):
 			best = r

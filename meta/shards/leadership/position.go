@@ -20,6 +20,9 @@ func Epoch(d *metapb.RangeDescriptor, term uint64) uint64 {
 	return d.GetRecovery()<<termBits | (floor+term)&(1<<termBits-1)
 }
 
+// Recoveries returns how often a shard had been recovered when an epoch began.
+func Recoveries(epoch uint64) uint64 { return epoch >> termBits }
+
 // Position is a position in the log of a shard's data: the epoch of the last synced record, and its offset.
 type Position struct{ Epoch, Offset uint64 }
 

@@ -29,6 +29,9 @@ func InitialShard(rec *metapb.KeyspaceRecord, i int) *metapb.RangeDescriptor {
 	if desc.GroupMode(g) == desc.ModeDataless {
 		d.Shard.GroupShards, d.Shard.EpochBase = g.Shards, leadership.EpochBase(rec.CreatedUnixMicros)
 	}
+	if rec.Rediscovery != nil && rec.State == metapb.KeyspaceState_KEYSPACE_STATE_CREATING {
+		return rediscoveredShard(d, rec.Rediscovery, i)
+	}
 	if i > 0 {
 		d.Start = desc.InitialStart(g, uint32(i))
 	}
@@ -51,6 +54,45 @@ func InitialShard(rec *metapb.KeyspaceRecord, i int) *metapb.RangeDescriptor {
 			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
 			Kind:      desc.Witness,
 		})
+		d.NextReplicaId++
+	}
+	return d
+}
+
+// InitialShards returns the number of shards with which a group is created.
+func InitialShards(rec *metapb.KeyspaceRecord) int {
+	if rec.Rediscovery != nil && rec.State == metapb.KeyspaceState_KEYSPACE_STATE_CREATING {
+		return len(rec.Rediscovery.Shards)
+	}
+	return int(rec.ShardGroup.GetShards())
+}
+
+// rediscoveredShard completes d, which has the settings of the group, from the plan of a rediscovery. As after a
+// recovery, the generation and the IDs of the replicas exceed those that the lost cluster has used.
+func rediscoveredShard(d *metapb.RangeDescriptor, plan *metapb.Rediscovery, i int) *metapb.RangeDescriptor {
+	s := plan.Shards[i]
+	if desc.Partitioned(d) {
+		d.Shard.Id, d.Start, d.End, d.Sticky = s.Id, s.Start, s.End, s.Sticky
+	} else if i > 0 {
+		d.Start = desc.ShardKey(s.Id)
+	}
+	if !desc.Partitioned(d) && i+1 < len(plan.Shards) {
+		d.End = desc.ShardKey(s.Id + 1)
+	}
+	d.Recovery = s.Recovery
+	d.Shard.Upstream = s.Upstream
+	d.Shard.MinCopies = 0 // the surviving copies may be fewer, and the leader applies the policy later
+	if s.Upstream == "" {
+		d.Shard.Rediscovery = &metapb.ShardRediscovery{History: s.History}
+	}
+	if d.Shard.Dataless { // the tokens also exceed those of an earlier restore of the same snapshot
+		d.Shard.EpochBase = leadership.EpochBase(plan.UnixMicros)
+	}
+	d.Generation = s.Recovery*desc.RecoveryStep + 1
+	d.Replicas, d.NextReplicaId = nil, s.Recovery*desc.RecoveryStep+1
+	for _, node := range s.Nodes {
+		r := &metapb.Replica{ReplicaId: d.NextReplicaId, NodeId: node, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}
+		d.Replicas = append(d.Replicas, r)
 		d.NextReplicaId++
 	}
 	return d

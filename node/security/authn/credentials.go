@@ -179,6 +179,20 @@ func (c *Credentials) RestoreFile() {
 	}
 }
 
+// CreateKeys makes a store that has never run the store of a secure node, and returns the node's public seal key.
+func CreateKeys(storeDir string) (sealKey []byte, _ error) {
+	state := &clusterpb.NodeState{Secure: true}
+	if err := ensureKeys(state); err != nil {
+		return nil, err
+	}
+	private, err := ecdh.X25519().NewPrivateKey(state.SealKey)
+	if err != nil {
+		return nil, err
+	}
+	c := &Credentials{cfg: Config{StoreDir: storeDir}}
+	return private.PublicKey().Bytes(), c.writeState(state)
+}
+
 // ensureKeys creates the keys of a state that has none.
 func ensureKeys(state *clusterpb.NodeState) error {
 	if state.Key != nil {

@@ -81,6 +81,11 @@ func (a *Authority) Sync(ctx context.Context, _ *clusterpb.SyncRequest) (*cluste
 			r, _, err = a.readTrust(ctx)
 		}
 	}
+	if err == nil && r.LacksFounderToken {
+		if err = a.admitFirstNodes(ctx); err == nil {
+			r, _, err = a.readTrust(ctx)
+		}
+	}
 	if err != nil || signingCA(r) == nil {
 		return &clusterpb.SyncResponse{}, err
 	}
@@ -108,6 +113,17 @@ func (a *Authority) createFirstCA(ctx context.Context) error {
 		}
 		r.AllNodesReady = true
 		return a.addAuthority(r, nil)
+	})
+}
+
+// admitFirstNodes creates the first token of a cluster whose CA comes from a snapshot.
+func (a *Authority) admitFirstNodes(ctx context.Context) error {
+	return a.update(ctx, func(r *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
+		if !r.LacksFounderToken {
+			return errUnchanged
+		}
+		r.LacksFounderToken, r.AllNodesReady = false, true
+		return a.putFounderToken(txn)
 	})
 }
 

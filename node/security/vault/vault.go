@@ -116,6 +116,9 @@ func (v *Vault) Start() {
 	for _, g := range v.cfg.Groups {
 		v.wg.Go(func() { v.run(v.groups[g.Name]) })
 	}
+	if v.cfg.Node == sysrecords.FounderID && v.cfg.SealKey() != nil {
+		v.wg.Go(v.passOnRestored)
+	}
 }
 
 // Stop stops the background work.

@@ -34,12 +34,15 @@ import (
 
 // Config configures a Client.
 type Config struct {
-	Node   base.NodeID
-	Group  string       // the name of the shard group
-	Socket string       // the path of the agent's Unix socket
-	Store  *store.Store // lends the leases of its ranges
-	Events *events.Log  // nil: events are discarded
-	Logger *slog.Logger // must not be nil
+	Node      base.NodeID
+	ClusterID uint64
+	// IsRestored reports whether the cluster is known to come from a snapshot. It may block for a few seconds.
+	IsRestored func(context.Context) bool
+	Group      string       // the name of the shard group
+	Socket     string       // the path of the agent's Unix socket
+	Store      *store.Store // lends the leases of its ranges
+	Events     *events.Log  // nil: events are discarded
+	Logger     *slog.Logger // must not be nil
 }
 
 // Copies is the node's side of the copies that an agent stores. Only HandOver may block.
@@ -147,8 +150,12 @@ func (a *Client) Run(ctx context.Context, copies Copies) {
 	})
 	for ctx.Err() == nil {
 		notBefore := time.After(base.RetryMax)
-		next, err := a.attach(ctx)
+		next, err := a.attach(ctx, false /* restored */)
 		silenceTimer.Stop()
+		// Read `sys` only after a refusal, because an agent must be able to attach while `sys` has no quorum.
+		if status.Code(err) == codes.PermissionDenied && a.cfg.IsRestored(ctx) {
+			next, err = a.attach(ctx, true /* restored */)
+		}
 		if err == nil {
 			a.refusal.Store(nil)
 			a.reportNotAttached(ctx, clusterpb.Kind_KIND_AGENT_DETACHED, a.serve(ctx, copies, next))
@@ -165,7 +172,7 @@ func (a *Client) Run(ctx context.Context, copies Copies) {
 }
 
 // attach waits until the agent answers, and checks that it is compatible.
-func (a *Client) attach(ctx context.Context) (*session, error) {
+func (a *Client) attach(ctx context.Context, restored bool) (*session, error) {
 	for state := a.conn.GetState(); state != connectivity.Ready && ctx.Err() == nil; state = a.conn.GetState() {
 		// An agent that has refused the node is gone.
 		a.refusal.Store(nil)
@@ -175,6 +182,7 @@ func (a *Client) attach(ctx context.Context) (*session, error) {
 	sent := uint64(store.Now())
 	resp, err := a.client.Attach(ctx, &agentpb.AttachRequest{
 		NodeId: uint64(a.cfg.Node), Session: sent, Group: a.cfg.Group, Versions: []uint32{agentwire.Version},
+		ClusterId: a.cfg.ClusterID, Restored: restored,
 		Features: []string{
 			agentwire.FeatureThrottle, agentwire.FeatureSupervise, agentwire.FeatureConfigure, agentwire.FeatureBackup,
 			agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
