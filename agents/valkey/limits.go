@@ -6,6 +6,8 @@ import "time"
 const (
 	// minMajorVersion is the oldest Valkey with which the module was tested.
 	minMajorVersion = 9
+	// minModuleVersion is MODULE_VERSION in module/cairn.c. An older module lacks CAIRN.GUARD and CAIRN.CONFIG.
+	minModuleVersion = 2
 	// maxDirectoryPath leaves room for the socket of a trial server within the 107 bytes that Linux allows.
 	maxDirectoryPath = 107 - len("/.t4294967295/"+socketFile)
 	// trialTimeout limits a trial server, which has no data. It is below the 30 s that Cairn allows for Configure.

@@ -148,7 +148,7 @@ func (m *machine) runTrial(ctx context.Context, s *settings, t trial, f func(*co
 		if !server.Running() {
 			return false, fmt.Errorf("valkey-server %s: %s", t.failure, explainRefusal(launcher.LogFile))
 		}
-		about, err = c.info(ctx, "server", "persistence")
+		about, err = c.info(ctx, "server", "persistence", "modules")
 		return err == nil && about["loading"] == "0", nil
 	})
 	if err != nil {
@@ -157,6 +157,9 @@ func (m *machine) runTrial(ctx context.Context, s *settings, t trial, f func(*co
 	major, _, _ := strings.Cut(about["valkey_version"], ".")
 	if n, _ := strconv.Atoi(major); n < minMajorVersion {
 		return fmt.Errorf("found Valkey %s, but need version %d or later", about["valkey_version"], minMajorVersion)
+	}
+	if parsePairs(about[modulePrefix+"cairn"]).number("ver") < minModuleVersion {
+		return fmt.Errorf("module: %s is older than this agent: run cairn-valkey install-module", m.cfg.Module)
 	}
 	return f(c)
 }

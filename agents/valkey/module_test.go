@@ -21,7 +21,9 @@ import (
 	"github.com/gomodule/redigo/redis"
 	"golang.org/x/sys/unix"
 
+	"github.com/cairndb/cairn/agents/valkey"
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/shard/supervisor"
 	"github.com/cairndb/cairn/shard/supervisor/process"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
@@ -215,6 +217,24 @@ func TestModuleRefusesClientsAfterLease(t *testing.T) {
 	s.must(s.conn.Do("REPLICAOF", "NO", "ONE"))
 	if reply, err := s.dial().Do("SET", "a", 1); err == nil {
 		t.Errorf("a write after a promotion by hand: got %v, want an error", reply)
+	}
+}
+
+//test:ci
+func TestAgentRefusesOlderModule(t *testing.T) {
+	cfg := valkey.Config{BinDir: binDir, Module: filepath.Join(tools, "cairn-valkey.so")}
+	cfg.Directory = t.TempDir()
+	if err := valkey.Check(t.Context(), cfg); err != nil {
+		t.Fatal("the present module:", err)
+	}
+	source, err := os.ReadFile("module/cairn.c")
+	older := strings.Replace(string(source), "MODULE_VERSION = 2", "MODULE_VERSION = 1", 1)
+	cfg.Module = filepath.Join(cfg.Directory, "older.so")
+	if err := errors.Join(err, supervisor.CompileModule(t.Context(), []byte(older), cfg.Module)); err != nil {
+		t.Fatal(err)
+	}
+	if err := valkey.Check(t.Context(), cfg); !strings.Contains(fmt.Sprint(err), "install-module") {
+		t.Errorf("got %v, want an error that names install-module", err)
 	}
 }
 

@@ -41,7 +41,7 @@ typedef int (*Handler)(Context *, String **, int);
 typedef void (*Listener)(Context *, Event, uint64_t, void *);
 
 enum { OK = 0, FAILED = 1 };
-enum { API_VERSION = 1 };
+enum { API_VERSION = 1, MODULE_VERSION = 2 };
 enum { FLAG_SCRIPT = 1 << 0, FLAG_PRIMARY = 1 << 2, FLAG_LOADING = 1 << 13, FLAG_LINK_DOWN = 1 << 14 };
 enum { REPLY_ARRAY = 3 };
 enum { FILTER_NOT_OWN_COMMANDS = 1 << 0 };
@@ -489,7 +489,7 @@ int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 		return FAILED;
 	API(RESOLVE)
 
-	SetModuleAttribs(ctx, "cairn", 1, API_VERSION);
+	SetModuleAttribs(ctx, "cairn", MODULE_VERSION, API_VERSION);
 	if (argc != 0)
 		snprintf(lease_path, sizeof(lease_path), "%s", StringPtrLen(argv[0], NULL));
 	if (argc != 0 && (argc != 2 || StringToULongLong(argv[1], &slot) != OK || !cairn_lease_open(&lease, lease_path))) {
