@@ -24,8 +24,8 @@ import (
 // largeWriters is the size of a crowd of writers.
 const largeWriters = 1000
 
-// No crowd of large writes makes the kernel kill a node that has 512 MiB, or stops small requests and leases. A write
-// either succeeds, or is refused without an effect.
+// No crowd of large writes makes the kernel kill a node that has 512 MiB, or stops small requests and leases. Every
+// write succeeds, although its client may have to repeat it after a refusal.
 func TestLargeWritesInSmallCgroups(t *testing.T) {
 	addrs := freeAddrs(t, 3)
 	c := startInSmallCgroups(t, addrs)
@@ -67,9 +67,9 @@ func TestLargeWritesInSmallCgroups(t *testing.T) {
 			go func() {
 				done <- inParallel(largeWriters, func(i int) error {
 					err := crowd.write(i)
-					if errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) {
+					for ; errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests); err = crowd.write(i) {
 						refused.Add(1)
-						return nil
+						<-time.After(time.Second)
 					}
 					return err
 				})
@@ -80,9 +80,6 @@ func TestLargeWritesInSmallCgroups(t *testing.T) {
 			}
 			t.Logf("%.1f s, %d refused, slowest small request %s, peak memory %v kB",
 				time.Since(began).Seconds(), refused.Load(), slowest, c.peakMemory())
-			if refused.Load() > largeWriters/2 {
-				t.Errorf("%d of %d writes were refused, want most of them to succeed", refused.Load(), largeWriters)
-			}
 			resp, err := bystander.Get(ctx, "none")
 			mustDo(t, err)
 			mustDo(t, errorOf(bystander.Compact(ctx, resp.Header.Revision))) // frees the disks
