@@ -1,7 +1,6 @@
 package valkey
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
 	"crypto/tls"
@@ -12,7 +11,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strconv"
 	"strings"
 	"sync"
@@ -20,6 +18,7 @@ import (
 
 	"github.com/cairndb/cairn/shard/hosts"
 	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/process"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
@@ -51,8 +50,8 @@ func inspectMachine(ctx context.Context, cfg Config) (_ *machine, err error) {
 	if _, err := exec.LookPath(cfg.program("valkey-server")); err != nil {
 		return nil, fmt.Errorf("%w: install Valkey %d or later, or set bin_dir", err, minMajorVersion)
 	}
-	if err := checkModule(cfg.Module); err != nil {
-		return nil, fmt.Errorf("module: %w: run cairn-valkey install-module", err)
+	if !disk.Exists(cfg.Module) {
+		return nil, fmt.Errorf("module: %s does not exist: run cairn-valkey install-module", cfg.Module)
 	}
 	m.filePassword, err = readPassword(cfg.PasswordFile)
 	if err != nil {
@@ -265,20 +264,3 @@ func readRoots(path string) (*x509.CertPool, error) {
 	}
 	return roots, nil
 }
-
-// checkModule returns an error unless a file has each command of the module's present source. An operator who has built
-// the module must build it again after an upgrade, or the server would refuse the rules that name a new command.
-func checkModule(path string) error {
-	built, err := os.ReadFile(path)
-	if err != nil {
-		return err
-	}
-	for _, match := range moduleCommand.FindAllSubmatch(moduleSource, -1) {
-		if !bytes.Contains(built, match[1]) {
-			return fmt.Errorf("%s is older than this agent, and lacks the command %s", path, match[1])
-		}
-	}
-	return nil
-}
-
-var moduleCommand = regexp.MustCompile(`CreateCommand\(ctx, "([a-z.]+)"`)
