@@ -17,7 +17,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres"
-	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/internal/provision/initial"
 	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/shard/profile"
 )
@@ -26,7 +26,7 @@ import (
 
 // startAsSetUp returns three machines with the agents' files and the declaration that cairn setup writes. So they use
 // TLS, have no password file, and admit no superuser over TCP. The database shop has the empty table orders.
-func startAsSetUp(t *testing.T, layout declaration.Layout) *cluster {
+func startAsSetUp(t *testing.T, layout initial.Layout) *cluster {
 	t.Parallel()
 	c := newCluster(t, 3)
 	c.Secure = true
@@ -44,7 +44,7 @@ func startAsSetUp(t *testing.T, layout declaration.Layout) *cluster {
 		_, err := rig.Output(c.Command(shopPassword+"\n", "secret", "set", "pg/shop"))
 		return err
 	})
-	text, err := declaration.First(postgres.Profile(), profile.Values{App: "shop", Clients: "127.0.0.0/8"}, layout)
+	text, err := initial.Declaration(postgres.Profile(), profile.Values{App: "shop", Clients: "127.0.0.0/8"}, layout)
 	c.Must(err)
 	if out, code := c.apply(text); code != 0 {
 		t.Fatal(out)
@@ -86,7 +86,7 @@ func (m *machine) psql(statements ...string) string {
 //
 //test:ci
 func TestRoleOfAgentsIsRepaired(t *testing.T) {
-	c := startAsSetUp(t, declaration.Layout{Replicas: 3})
+	c := startAsSetUp(t, initial.Layout{Replicas: 3})
 	const disconnect = "select pg_terminate_backend(pid) from pg_stat_activity where client_addr is not null"
 	p := c.healthy()
 	for _, mistake := range []string{"drop role cairn", "alter role cairn nologin nosuperuser noreplication"} {
@@ -103,7 +103,7 @@ func TestKeptDataCanBeReadAsDocumented(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("SKIPPED: the page needs root")
 	}
-	c := startAsSetUp(t, declaration.Layout{Replicas: 2, Witnesses: 1})
+	c := startAsSetUp(t, initial.Layout{Replicas: 2, Witnesses: 1})
 	c.MayReportLoss()
 	primary, standby := c.awaitPair()
 	standby.Kill()
@@ -220,7 +220,7 @@ func TestEachWarningHasACase(t *testing.T) {
 }
 
 func TestAdviceOfWarningsEndsThem(t *testing.T) {
-	c := startAsSetUp(t, declaration.Layout{Replicas: 3, Backups: true})
+	c := startAsSetUp(t, initial.Layout{Replicas: 3, Backups: true})
 	for _, fault := range warningCases {
 		primary := c.healthy()
 		m, follow := fault.inject(c, primary, c.others(primary)[0])

@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
 	"github.com/cairndb/cairn/internal/provision"
 	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/internal/provision/initial"
 	"github.com/cairndb/cairn/shard/profile"
 )
 
@@ -82,8 +83,8 @@ func (d database) declarationOf(v *values) (*declaration.File, *declaration.Grou
 }
 
 func (d database) firstGroup(v *values) (*declaration.Group, error) {
-	layout := declaration.Layout{Replicas: decide.Founders(v.Replicas), Backups: v.Backup != ""}
-	text, err := declaration.First(d.Profile, profile.Values{App: v.App, Clients: "all", Names: v.Names}, layout)
+	layout := initial.Layout{Replicas: decide.Founders(v.Replicas), Backups: v.Backup != ""}
+	text, err := initial.Declaration(d.Profile, profile.Values{App: v.App, Clients: "all", Names: v.Names}, layout)
 	if err != nil {
 		return nil, err
 	}

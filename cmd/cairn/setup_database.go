@@ -17,13 +17,14 @@ import (
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
 	"github.com/cairndb/cairn/internal/provision"
 	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/internal/provision/initial"
 	"github.com/cairndb/cairn/shard/profile"
 )
 
 // databaseSetup is one run of cairn setup NAME. Each step can be repeated.
 type databaseSetup struct {
 	*installer
-	layout  declaration.Layout
+	layout  initial.Layout
 	values  profile.Values     // without the password
 	restore *provision.Restore // nil if the database starts empty
 

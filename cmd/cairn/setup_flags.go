@@ -14,14 +14,14 @@ import (
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
 	"github.com/cairndb/cairn/internal/provision"
-	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/internal/provision/initial"
 	"github.com/cairndb/cairn/shard/profile"
 )
 
 // databaseFlags are the settings that only the first machine takes.
 type databaseFlags struct {
 	app, clients         string
-	layout               declaration.Layout
+	layout               initial.Layout
 	recoveryFile, toTime string
 	takeOver             bool
 	set                  *pflag.FlagSet // nil if no flag was given

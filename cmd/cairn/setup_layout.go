@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
 	"github.com/cairndb/cairn/internal/provision"
 	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/internal/provision/initial"
 	"github.com/cairndb/cairn/shard/profile"
 )
 
@@ -108,7 +109,7 @@ func (s *databaseSetup) chooseDeclaration(present string, isNew bool) (string, e
 	if err != nil {
 		return "", err
 	}
-	declared := declaration.LayoutOf(present, group)
+	declared := initial.LayoutOf(present, group)
 	declared.Backups = s.layout.Backups
 	if !s.layoutIsChosen || declared.Replicas == s.layout.Replicas && declared.Witnesses == s.layout.Witnesses {
 		s.layout = declared
@@ -125,8 +126,8 @@ func (s *databaseSetup) chooseDeclaration(present string, isNew bool) (string, e
 	return s.firstDeclaration(s.layout)
 }
 
-func (s *databaseSetup) firstDeclaration(l declaration.Layout) (string, error) {
-	text, err := declaration.First(s.machine.Agent.Profile, s.values, l)
+func (s *databaseSetup) firstDeclaration(l initial.Layout) (string, error) {
+	text, err := initial.Declaration(s.machine.Agent.Profile, s.values, l)
 	return declarationHeader + text, err
 }
 

@@ -11,7 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/cmd/cairn/internal/installed"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
-	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/internal/provision/initial"
 	"github.com/cairndb/cairn/shard/profile"
 )
 
@@ -30,7 +30,7 @@ func TestRecoveryTakesOverOnlyIfAsked(t *testing.T) {
 		{"restore_from: /b", databaseFlags{takeOver: true}, "needs the recovery.txt of the original"},
 	} {
 		f := c.flags
-		f.recoveryFile, f.layout = filepath.Join(t.TempDir(), "recovery.txt"), declaration.Layout{Replicas: 3}
+		f.recoveryFile, f.layout = filepath.Join(t.TempDir(), "recovery.txt"), initial.Layout{Replicas: 3}
 		if err := os.WriteFile(f.recoveryFile, []byte(secrets+c.file), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -49,12 +49,12 @@ func TestRecoveryTakesOverOnlyIfAsked(t *testing.T) {
 }
 
 func TestRepeatedSetupSettlesTheLayout(t *testing.T) {
-	three := declaration.Layout{Replicas: 3}
-	one := declaration.Layout{Replicas: 1, Grows: true}
-	witness := declaration.Layout{Replicas: 2, Witnesses: 1}
+	three := initial.Layout{Replicas: 3}
+	one := initial.Layout{Replicas: 1, Grows: true}
+	witness := initial.Layout{Replicas: 2, Witnesses: 1}
 	for _, c := range []struct {
 		name           string
-		written, flags declaration.Layout // without flags, they are zero
+		written, flags initial.Layout // without flags, they are zero
 		edit           string
 		exists         bool
 		want           string // the layout of the run and that of the file, or an error
@@ -62,7 +62,7 @@ func TestRepeatedSetupSettlesTheLayout(t *testing.T) {
 		{"fewer machines", three, one, "", false, "1+0, file 1+0"},
 		{"a witness", three, witness, "", false, "2+1, file 2+1"},
 		{"more machines", one, three, "", false, "3+0, file 3+0"},
-		{"no flags", one, declaration.Layout{}, "", false, "1+0, file 1+0"},
+		{"no flags", one, initial.Layout{}, "", false, "1+0, file 1+0"},
 		{"edited, and the same flags", one, one, "# mine\n", false, "1+0, file 1+0"},
 		{"edited, and other flags", three, one, "# mine\n", false, "change its policy, or remove the file"},
 		{"the group exists", one, three, "", true, "change its policy and run cairn apply"},
@@ -77,7 +77,7 @@ func TestRepeatedSetupSettlesTheLayout(t *testing.T) {
 		text, err := s.chooseDeclaration(present+c.edit, !c.exists)
 		got := fmt.Sprint(err)
 		if _, group, parseErr := s.parseDeclaration(text); err == nil && parseErr == nil {
-			file := declaration.LayoutOf(text, group)
+			file := initial.LayoutOf(text, group)
 			got = fmt.Sprintf("%d+%d, file %d+%d", s.layout.Replicas, s.layout.Witnesses, file.Replicas, file.Witnesses)
 		}
 		if !strings.HasSuffix(got, c.want) {

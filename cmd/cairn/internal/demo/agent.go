@@ -28,6 +28,7 @@ import (
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/internal/provision"
 	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/internal/provision/initial"
 	"github.com/cairndb/cairn/node/security/pki"
 	"github.com/cairndb/cairn/shard/profile"
 )
@@ -249,7 +250,7 @@ func (m *managed) awaitAgent(ctx context.Context, node *process) error {
 func (m *managed) declarationFile() string { return filepath.Join(m.dir, "cluster.yaml") }
 
 func (m *managed) provision(ctx context.Context, conn *grpc.ClientConn, v profile.Values) error {
-	text, err := declaration.First(m.agent.Profile, v, declaration.Layout{Replicas: agentNodes})
+	text, err := initial.Declaration(m.agent.Profile, v, initial.Layout{Replicas: agentNodes})
 	if err := cmp.Or(err, os.WriteFile(m.declarationFile(), []byte(text), 0o644)); err != nil {
 		return err
 	}

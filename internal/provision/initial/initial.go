@@ -1,4 +1,6 @@
-package declaration
+// Package initial writes the first declaration of a database. It is separate from package declaration, because a node
+// links that package, and must not link the templates of a profile (see docs/dependencies.md).
+package initial
 
 import (
 	"cmp"
@@ -6,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/cairndb/cairn/internal/provision/declaration"
 	"github.com/cairndb/cairn/shard/profile"
 )
 
@@ -21,7 +24,7 @@ type Layout struct {
 const growsComment = "# The policy has no replicas, because cairn join raises them from 1 to 3."
 
 // LayoutOf returns the copies and witnesses that the text of a declaration gives to a new group.
-func LayoutOf(text string, g *Group) Layout {
+func LayoutOf(text string, g *declaration.Group) Layout {
 	if g.Policy["replicas"] == "" && strings.Contains(text, growsComment) {
 		return Layout{Replicas: 1, Grows: true}
 	}
@@ -33,14 +36,14 @@ func LayoutOf(text string, g *Group) Layout {
 	return Layout{Replicas: cmp.Or(replicas, 3)}
 }
 
-// First returns the text of the first declaration of a database, from the profile of its agent.
-func First(p profile.Profile, v profile.Values, l Layout) (string, error) {
+// Declaration returns the text of the first declaration of a database, from the profile of its agent.
+func Declaration(p profile.Profile, v profile.Values, l Layout) (string, error) {
 	rest, err := v.Expand(p.Declaration)
 	if err != nil {
 		return "", fmt.Errorf("the profile of %s: %w", p.Name, err)
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "version: %d\ngroups:\n  %s:\n    storage: %s\n", Version, p.Group, p.Name)
+	fmt.Fprintf(&b, "version: %d\ngroups:\n  %s:\n    storage: %s\n", declaration.Version, p.Group, p.Name)
 	switch {
 	case l.Grows && l.Backups:
 		fmt.Fprintf(&b, "    %s\n    policy:\n", growsComment)
