@@ -220,12 +220,18 @@ func TestEachWarningHasACase(t *testing.T) {
 }
 
 func TestAdviceOfWarningsEndsThem(t *testing.T) {
-	c := startAsSetUp(t, initial.Layout{Replicas: 3, Backups: true})
-	for _, fault := range warningCases {
-		primary := c.healthy()
-		m, follow := fault.inject(c, primary, c.others(primary)[0])
-		follow(m.awaitWarning(fault.cause))
-		c.awaitProblem(noProblems)
+	startAsSetUp(t, initial.Layout{Replicas: 3, Backups: true}).followAdvice(warningCases)
+}
+
+// followAdvice runs each case as a subtest that is named after its topic.
+func (c *cluster) followAdvice(cases []warningCase) {
+	for _, fault := range cases {
+		c.Step(fault.topic, func() {
+			primary := c.healthy()
+			m, follow := fault.inject(c, primary, c.others(primary)[0])
+			follow(m.awaitWarning(fault.cause))
+			c.awaitProblem(noProblems)
+		})
 	}
 }
 

@@ -38,6 +38,7 @@ type Cluster struct {
 	Secure   bool       // the nodes use TLS; set it before they start
 	Token    string     // with which the founders of a secure cluster have started
 
+	owner       *testing.T // differs from T during Step
 	cfg         Config
 	history     history
 	lawsChecked sync.Once
@@ -48,7 +49,7 @@ type Cluster struct {
 // keeps the logs if the test has failed.
 func New(t *testing.T, cfg Config) *Cluster {
 	dir, err := publicTempDir()
-	c := &Cluster{T: t, Dir: dir, Subnet: reserveSubnet(t), cfg: cfg, rowTimeout: rowTimeout}
+	c := &Cluster{T: t, Dir: dir, Subnet: reserveSubnet(t), owner: t, cfg: cfg, rowTimeout: rowTimeout}
 	c.Must(err)
 	c.Cleanup(c.close)
 	return c
@@ -56,8 +57,21 @@ func New(t *testing.T, cfg Config) *Cluster {
 
 // Cleanup is like testing.T.Cleanup, but f runs after the laws were checked. So it may unmount a disk.
 func (c *Cluster) Cleanup(f func()) {
-	c.T.Cleanup(f)
-	c.T.Cleanup(c.checkLaws)
+	c.owner.Cleanup(f)
+	c.owner.Cleanup(c.checkLaws)
+}
+
+// Step runs f as a subtest that shares the cluster, so the flag -run can select it. A failure ends the whole test,
+// because it leaves the cluster in an unknown state. No other goroutine may use the cluster meanwhile.
+func (c *Cluster) Step(name string, f func()) {
+	passed := c.owner.Run(name, func(t *testing.T) {
+		c.T = t
+		f()
+	})
+	c.T = c.owner
+	if !passed {
+		c.FailNow()
+	}
 }
 
 // Add adds a machine that has not started. The machines are named db1, db2 and so on.
