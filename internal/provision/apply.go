@@ -28,6 +28,8 @@ type ApplyOptions struct {
 	Later       bool     // with DryRun: the real run follows unattended, so refuse what it would refuse
 	DeleteAllOf []string // the objects with data that the user has confirmed to delete, if they are declared absent
 	MayWeaken   bool     // the user has confirmed policies that weaken a promise
+
+	hasNoClients bool // the settings only admit the first users to a new database, so they need no gates
 }
 
 // step carries out some changes. It can be repeated.

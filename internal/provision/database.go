@@ -18,11 +18,14 @@ import (
 )
 
 // A group always starts with an empty database. Until that is known to be the right one, or was replaced by a restore,
-// the group is a placeholder. It has no objects, so that no client can log in, and no schedule, so that nothing backs
-// it up. A document in the cluster marks it, from before its creation until the restore has succeeded. Only a group
-// with that mark is ever restored. Only the removal of the mark counts as success: neither the group nor a backup does.
-// An operator can put a marked group to use by hand, so a restore also needs a group that has no objects, and whose
-// data was never replaced.
+// the group is a placeholder. It has neither objects nor users, so that no client can log in, and no schedule, so that
+// nothing backs it up. A document in the cluster marks it, from before its creation until the restore has succeeded.
+// Only a group with that mark is ever restored. Only the removal of the mark counts as success: neither the group nor a
+// backup does. An operator can put a marked group to use by hand, so a restore also needs a group that has neither
+// objects nor users, and whose data was never replaced.
+
+// usersSetting has the users of applications, if a database does not store them with its data.
+const usersSetting = "users"
 
 // placeholderSuffix follows the name of a group in the name of the document that marks it.
 const placeholderSuffix = ".placeholder"
@@ -87,7 +90,7 @@ func (p *Provisioner) Provision(ctx context.Context, db Database) (changed bool,
 	if err := db.Reached(Created); err != nil {
 		return false, err
 	}
-	changes, err := p.Apply(ctx, db.File, ApplyOptions{MayWeaken: db.MayWeaken})
+	changes, err := p.Apply(ctx, db.File, ApplyOptions{MayWeaken: db.MayWeaken, hasNoClients: created})
 	if err != nil {
 		return false, err
 	}
@@ -168,11 +171,16 @@ func (p *Provisioner) awaitSecrets(ctx context.Context, db Database) error {
 
 // create gives the group its first data. It reports false if the group had it already.
 func (p *Provisioner) create(ctx context.Context, db Database) (created bool, _ error) {
-	isPlaceholder, lastRestore, err := p.markIfNew(ctx, db.Group)
+	groups, err := fetchGroups(ctx, p.cluster)
+	if err != nil {
+		return false, err
+	}
+	isNew := groups[db.Group] == nil
+	isPlaceholder, lastRestore, err := p.markIfNew(ctx, db.Group, isNew)
 	if err != nil || !isPlaceholder {
 		return false, err
 	}
-	if _, err := p.Apply(ctx, placeholderOf(db), ApplyOptions{}); err != nil {
+	if _, err := p.Apply(ctx, placeholderOf(db, isNew), ApplyOptions{}); err != nil {
 		return false, err
 	}
 	if err := p.fill(ctx, db, lastRestore); err != nil {
@@ -186,11 +194,10 @@ func (p *Provisioner) create(ctx context.Context, db Database) (created bool, _ 
 }
 
 // markIfNew marks a group that does not exist yet. It reports whether the group has the mark, and what that names.
-func (p *Provisioner) markIfNew(ctx context.Context, group string) (isPlaceholder bool, lastRestore uint64, _ error) {
-	groups, err := fetchGroups(ctx, p.cluster)
-	if err != nil {
-		return false, 0, err
-	} else if groups[group] == nil {
+func (p *Provisioner) markIfNew(
+	ctx context.Context, group string, isNew bool,
+) (isPlaceholder bool, lastRestore uint64, _ error) {
+	if isNew {
 		if err := p.checkNotRestored(ctx, group); err != nil {
 			return false, 0, err
 		}
@@ -225,8 +232,8 @@ func (p *Provisioner) mark(ctx context.Context, group string, restore uint64) er
 	return err
 }
 
-// placeholderOf returns the declaration without the objects of the database, and without its schedules of backups.
-func placeholderOf(db Database) *declaration.File {
+// placeholderOf returns the declaration without the database's objects, its users, and its schedules of backups.
+func placeholderOf(db Database, isNew bool) *declaration.File {
 	withoutSchedules := func(p declaration.Policy) declaration.Policy {
 		p = maps.Clone(p)
 		delete(p, "full_backups")
@@ -239,9 +246,27 @@ func placeholderOf(db Database) *declaration.File {
 	for i := range file.Groups {
 		if g := &file.Groups[i]; g.Name == db.Group {
 			g.Objects, g.Policy = nil, withoutSchedules(g.Policy)
+			if db.Restore != nil || db.HasRepository { // otherwise the empty database is known to be the right one
+				g.Settings = withoutUsers(g.Settings, isNew)
+			}
 		}
 	}
 	return &file
+}
+
+// withoutUsers returns settings that add no user. For a new group, they also remove the users that a former group of
+// that name has left in the document. In an existing group, users come from an operator, and may have clients.
+func withoutUsers(settings map[string]any, isNew bool) map[string]any {
+	if settings[usersSetting] == nil {
+		return settings
+	}
+	settings = maps.Clone(settings)
+	if isNew {
+		settings[usersSetting] = nil // see declaration.Merge
+	} else {
+		delete(settings, usersSetting)
+	}
+	return settings
 }
 
 // fill restores the placeholder, or makes sure that it may stay empty.
@@ -301,7 +326,7 @@ func (p *Provisioner) restore(ctx context.Context, db Database) error {
 	return p.awaitRestore(ctx, db.Group, resp.Operation.OpId)
 }
 
-// checkUnused refuses a placeholder that an operator has restored, or has given objects.
+// checkUnused refuses a placeholder that an operator has restored, or has given objects or users.
 func (p *Provisioner) checkUnused(ctx context.Context, group string) error {
 	listed, err := p.cluster.ListShards(ctx, &clusterpb.ListShardsRequest{Group: group, Limit: 1})
 	if err != nil {
@@ -311,11 +336,20 @@ func (p *Provisioner) checkUnused(ctx context.Context, group string) error {
 	if err != nil {
 		return err
 	}
+	document, err := stableDocument(ctx, p.cluster, group)
+	if err != nil {
+		return err
+	}
+	settings, err := declaration.ParseSettings(document)
+	if err != nil {
+		return err
+	}
+	users, _ := settings[usersSetting].(map[string]any)
 	present := declaration.Group{Objects: resp.Result.GetPresent()}
-	if present.HasObjects() || listed.Shards[0].Descriptor_.GetShard().GetLineage() != nil {
-		return invalidf("%s may be in use, because it has objects or was restored since its creation: make sure that "+
-			"it has the right data, if necessary with cairn shard restore, then run cairn config rm %[1]s%s, and "+
-			"repeat this command", group, placeholderSuffix)
+	if present.HasObjects() || len(users) > 0 || listed.Shards[0].Descriptor_.GetShard().GetLineage() != nil {
+		return invalidf("%s may be in use, because it has objects or users, or was restored since its creation: make "+
+			"sure that it has the right data, if necessary with cairn shard restore, then run cairn config rm "+
+			"%[1]s%s, and repeat this command", group, placeholderSuffix)
 	}
 	return nil
 }

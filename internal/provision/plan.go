@@ -274,7 +274,7 @@ func (a *applier) planSettings(ctx context.Context, g *declaration.Group, exists
 	}
 	gates := &metapb.RolloutPolicy{}
 	proto.Merge(gates, a.cfg.Gates)
-	if !exists { // no server could show a fault yet
+	if !exists || a.hasNoClients { // no client could meet a fault yet
 		gates = &metapb.RolloutPolicy{Stages: []string{"100%"}, SettleMillis: 1, BakeMillis: 3000, MaxSlowdown: -1}
 	}
 	disturbs := func(d rollout.SettingChange) bool { return costOf(review, d.Path) != reloadCost }

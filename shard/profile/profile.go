@@ -59,6 +59,7 @@ type Profile struct {
 	Backups bool `yaml:"backups,omitempty"`
 
 	// Declaration is a template for the keys settings and objects of the group's first declaration. It may be empty.
+	// The users of applications belong into objects or settings.users. A group gets neither before its first restore.
 	Declaration string `yaml:"declaration,omitempty"`
 	// Creates says what Declaration creates for the application. Its password is the secret named Values.App.
 	Creates Creation `yaml:"creates,omitempty"`
