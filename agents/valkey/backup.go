@@ -31,7 +31,7 @@ import (
 // backupFile is the second name that a snapshot has in supervisor.Server.DataDir while it is uploaded.
 const backupFile = "uploading.rdb"
 
-// repositoryFile, in supervisor.Server.Dir, names the repository in which this copy has last seen backups.
+// repositoryFile, in supervisor.Server.Dir, names the repository in which this copy or its leader has seen backups.
 const repositoryFile = "repository"
 
 var errNoRepository = errors.New("the agent's file names no repository: add the section backup")
@@ -134,7 +134,7 @@ func (b *backups) backUp(
 	})
 	if err == nil {
 		d.server.Log.Info("the backup is complete", "name", name)
-		b.rememberRepository(r, id)
+		b.rememberRepository(ctx, r, id)
 	}
 	return name, err
 }
@@ -163,21 +163,33 @@ func (b *backups) saveAndUpload(
 // list reads the catalog of the group's own repository. It fails if all backups have disappeared, because new ones
 // would then hide a volume that is not mounted.
 func (b *backups) list(ctx context.Context, r *repository.Repository, id shard.ID) (repository.Catalog, error) {
-	path := filepath.Join(b.machine.cfg.serverDir(id), repositoryFile)
-	known, _ := os.ReadFile(path) // a copy that has seen no backup has no such file
+	dir := b.machine.cfg.serverDir(id)
+	known := knownRepository(dir)
 	catalog, err := r.List(ctx)
 	if len(catalog.Backups) > 0 {
-		b.rememberRepository(r, id)
-	} else if err == nil && string(known) == r.String() {
+		b.rememberRepository(ctx, r, id)
+	} else if err == nil && known == r.String() {
 		return catalog, fmt.Errorf("%s has lost all its backups: check the mount, or start again by deleting %s",
-			r, path)
+			r, filepath.Join(dir, repositoryFile))
 	}
 	return catalog, err
 }
 
-func (b *backups) rememberRepository(r *repository.Repository, id shard.ID) {
+// rememberRepository records that a repository has backups, and announces that to the followers.
+func (b *backups) rememberRepository(ctx context.Context, r *repository.Repository, id shard.ID) {
 	path := filepath.Join(b.machine.cfg.serverDir(id), repositoryFile)
 	_, _ = disk.WriteFile(path, r.String()) // the node may have no copy, and a full disk must not hide the backups
+	if d := b.driverOf(id); d != nil {
+		ctx, cancel := context.WithTimeout(ctx, peerTimeout)
+		defer cancel()
+		_ = d.announce(ctx, nil /* a */) // the next listing tries again
+	}
+}
+
+// knownRepository returns the content of the repositoryFile in a directory, or "" if the copy knows of no backup.
+func knownRepository(dir string) string {
+	text, _ := os.ReadFile(filepath.Join(dir, repositoryFile))
+	return string(text)
 }
 
 // isForeign reports whether a repository is known to belong to another group, or to a former one of the same name.

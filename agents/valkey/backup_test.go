@@ -265,14 +265,23 @@ func TestEachShardKeepsItsBackupsThroughFailover(t *testing.T) {
 // provision provisions a group with one copy, as cairn setup and the Helm chart do.
 func (c *cluster) provision(db provision.Database) error {
 	c.Helper()
-	const text = "{version: 1, groups: {valkey: {storage: valkey, policy: {replicas: 1}}}}"
-	file, err := declaration.Parse("cluster.yaml", text)
+	return c.provisionWith("{}", db, func(string) {})
+}
+
+// provisionWith is like provision for a group with settings. The provisioner waits while report handles its progress.
+func (c *cluster) provisionWith(settings string, db provision.Database, report func(line string)) error {
+	c.Helper()
+	const text = "{version: 1, groups: {valkey: {storage: valkey, policy: {replicas: 1}, settings: %s}}}"
+	file, err := declaration.Parse("cluster.yaml", fmt.Sprintf(text, settings))
 	c.Must(err)
 	conn, err := dial.Direct(c.machines[0].Address())
 	c.Must(err)
 	defer conn.Close()
 	db.Group, db.File = "valkey", file
-	p := provision.New(provision.Config{Conn: conn, Report: func(line string) { c.Log(line) }})
+	p := provision.New(provision.Config{Conn: conn, Report: func(line string) {
+		c.Log(line)
+		report(line)
+	}})
 	_, err = p.Provision(c.Context(), db)
 	return err
 }
@@ -341,6 +350,82 @@ func TestNewGroupWritesToRepositoryOnlyAfterTakingItOver(t *testing.T) {
 	if after, _ := filepath.Glob(filepath.Join(c.repository(), "*", "*")); !slices.Equal(before, after) {
 		t.Errorf("the clone has changed the repository from %v to %v", before, after)
 	}
+}
+
+func TestGroupAdmitsNoClientBeforeItsFirstRestore(t *testing.T) {
+	const settings = "{agent_password: agents, users: {default: {password: " + password + "}}}"
+	c := newCluster(t, 1)
+	c.addRepository()
+	m := c.machines[0]
+	m.startAloneWithSecrets()
+	fresh := provision.Database{HasRepository: true}
+	restored := provision.Database{HasRepository: true, Restore: &provision.Restore{TakeOver: true}}
+	c.Must(c.provisionWith(settings, fresh, func(string) {}))
+	c.do("SET", "order", "paid")
+	c.backUp("valkey/0")
+	drop := func() { c.Cairn("shard-group", "drop", "valkey", "--yes-delete-all-of", "valkey", "--force") }
+	wantNoLogin := func(when string) {
+		conn, err := c.dialServer(m.IP + ":6379")
+		if err == nil {
+			defer conn.Close()
+			_, err = conn.Do("SET", "order", "lost")
+		}
+		if !strings.Contains(fmt.Sprint(err), "WRONGPASS") {
+			t.Errorf("%s: got the error %v for a write, want a refused login", when, err)
+		}
+	}
+
+	// The operator forgets to ask for the restore, and then gives the empty group its users by hand.
+	drop()
+	c.Must(rig.Contains(fmt.Sprint(c.provisionWith(settings, fresh, func(string) {})), "of another database"))
+	wantNoLogin("after the refusal")
+	m.Write("users.yaml", "{version: 1, groups: {valkey: {settings: "+settings+"}}}")
+	c.Cairn(append([]string{"apply", "-f", m.Path("users.yaml")}, fastGates...)...)
+	err := c.provisionWith(settings, restored, func(string) {})
+	if !strings.Contains(fmt.Sprint(err), "may be in use") {
+		t.Errorf("got the error %v for the restore of a group with users, want a refusal", err)
+	}
+	c.do("PING")
+
+	drop()
+	hasTried := false
+	c.Must(c.provisionWith(settings, restored, func(line string) {
+		if strings.HasPrefix(line, "restoring valkey") {
+			wantNoLogin("before the restore")
+			hasTried = true
+		}
+	}))
+	if !hasTried {
+		t.Error("the provisioner has not reported the restore")
+	}
+	c.wantValue("order", "paid")
+}
+
+// An empty directory takes the place of the repository, as on a machine that has not mounted its volume.
+func TestNewPrimaryDoesNotBackUpToEmptyMountPoint(t *testing.T) {
+	c := newCluster(t, 3)
+	c.addRepository()
+	c.startWithBackups()
+	c.backUp("valkey/0")
+	successor := c.others(c.settle(0))[0]
+	known := successor.Path("valkey/0/repository")
+	c.Await("the replica's record of the backup", func() error {
+		_, err := os.Stat(known)
+		return err
+	})
+	c.Must(os.Rename(c.repository(), c.repository()+".unmounted"))
+	c.Must(os.Mkdir(c.repository(), 0o755))
+	c.transfer(successor)
+	c.settle(0)
+	c.wantFailure("has lost all its backups", "shard", "backup", "create", "valkey/0", "--wait")
+	c.Await("the problem", func() error {
+		out, err := c.Try("status")
+		return rig.Contains(fmt.Sprint(out, err), "has lost all its backups")
+	})
+
+	// The backups are really gone, and the operator starts again.
+	c.Must(os.Remove(known))
+	c.backUp("valkey/0")
 }
 
 // editManifest changes a field in the manifest of a backup. It runs rclone as docs/reference/valkey-backups.md does.

@@ -83,6 +83,9 @@ type record struct {
 type announcement struct {
 	GroupID uint64  `json:"group_id"`
 	History history `json:"history"` // ends with the leader's own branch
+	// Repository is the content of the leader's repositoryFile. Only a leader lists backups, but each successor must
+	// know that there are some.
+	Repository string `json:"repository,omitempty"`
 }
 
 func newDriver(m *machine, s supervisor.Server) (*driver, error) {
@@ -256,13 +259,38 @@ func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) erro
 		return err
 	}
 	ancestry := append(d.record.Load().History.ancestry(at), own)
-	text, err := json.Marshal(announcement{GroupID: c.GroupID, History: ancestry})
+	d.guard.Update(func(g *writeGuard) { g.epoch = c.Epoch })
+	return d.announce(ctx, &announcement{GroupID: c.GroupID, History: ancestry})
+}
+
+// announce stores an announcement in the module, with the present repository. If a is nil, it updates the stored one.
+func (d *driver) announce(ctx context.Context, a *announcement) (err error) {
+	if err := d.updating.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer d.updating.Release(1)
+	if a == nil {
+		if a, err = readAnnouncement(ctx, d.local); err != nil {
+			return err
+		}
+	}
+	a.Repository = knownRepository(d.server.Dir)
+	text, err := json.Marshal(a)
 	if err != nil {
 		return err
 	}
-	d.guard.Update(func(g *writeGuard) { g.epoch = c.Epoch })
 	_, err = d.local.do(ctx, "CAIRN.SETHISTORY", text)
 	return err
+}
+
+// readAnnouncement returns the announcement of a server. It has no history if the server has never led.
+func readAnnouncement(ctx context.Context, c *connection) (*announcement, error) {
+	a := &announcement{}
+	text, err := redis.Bytes(c.do(ctx, "CAIRN.HISTORY"))
+	if err == nil && len(text) > 0 {
+		err = json.Unmarshal(text, a)
+	}
+	return a, err
 }
 
 // PositionOf implements supervisor.Driver.

@@ -3,7 +3,6 @@ package valkey
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
@@ -11,8 +10,6 @@ import (
 	"path/filepath"
 	"strconv"
 	"sync/atomic"
-
-	"github.com/gomodule/redigo/redis"
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
@@ -29,6 +26,8 @@ type follower struct {
 	seen     info        // the server's latest state
 	saving   tasks.Pacer
 	wait     syncWait
+
+	repository string // the latest announcement.Repository that was stored
 
 	leaderSeen    tasks.Guarded[info] // the latest answer of a leader; never changed in place
 	loginRefused  bool                // by the latest leader that has answered
@@ -120,11 +119,28 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 			return shard.Position{}, err
 		}
 	}
+	d.learnRepository(asking, c)
 	position, _ := d.record.Load().History.positionOf(leader)
 	if f.seen.isStreaming() && d.record.Load().SetAsideAt != nil { // later data may have the same position, or none
 		return position, d.store(func(r *record) { r.SetAsideAt = nil })
 	}
 	return position, nil
+}
+
+// learnRepository stores the repository in which the leader knows of backups. After a failure, the next Follow tries
+// again.
+func (d *driver) learnRepository(ctx context.Context, c shard.Copy) {
+	if d.machine.cfg.Backup == nil {
+		return
+	}
+	f := &d.follower
+	a, err := readAnnouncement(ctx, f.leader)
+	if err != nil || a.GroupID != c.GroupID || a.Repository == "" || a.Repository == f.repository {
+		return
+	}
+	if _, err := disk.WriteFile(filepath.Join(d.server.Dir, repositoryFile), a.Repository); err == nil {
+		f.repository = a.Repository
+	}
 }
 
 // adoptID gives a detached server the leader's replication ID, if only its own ID keeps it from continuing.
@@ -354,12 +370,11 @@ func (f *follower) expectsTLS(ctx context.Context, mode TLSMode) (bool, error) {
 
 // readHistory returns the branches of the leader, whose state is i. It fails unless that server leads at c.Epoch.
 func (f *follower) readHistory(ctx context.Context, c shard.Copy, i info) (history, error) {
-	text, err := redis.Bytes(f.leader.do(ctx, "CAIRN.HISTORY"))
+	a, err := readAnnouncement(ctx, f.leader)
 	if err != nil {
 		return nil, err
 	}
-	var a announcement
-	if json.Unmarshal(text, &a) == nil && a.GroupID == c.GroupID && len(a.History) > 0 {
+	if a.GroupID == c.GroupID && len(a.History) > 0 {
 		if last := a.History[len(a.History)-1]; last.Epoch == c.Epoch && last.ID == i["master_replid"] {
 			return a.History, nil
 		}
