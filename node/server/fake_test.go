@@ -362,6 +362,12 @@ func (n *fakeNode) Snapshot(_ context.Context, w io.Writer) error {
 	return n.err
 }
 func (n *fakeNode) SnapshotLocal(ctx context.Context, w io.Writer) error { return n.Snapshot(ctx, w) }
+func (n *fakeNode) SaveCluster(ctx context.Context, _ []string, w io.Writer) error {
+	return n.Snapshot(ctx, w)
+}
+func (n *fakeNode) Rediscover(context.Context, *clusterpb.RediscoverRequest) (*clusterpb.RediscoverResponse, error) {
+	return &clusterpb.RediscoverResponse{}, n.err
+}
 func (n *fakeNode) Survey(context.Context) (*clusterpb.Survey, error) {
 	return &clusterpb.Survey{}, n.err
 }
