@@ -18,7 +18,7 @@ var ErrBusy = errors.New("no memory for the request at the moment")
 // A large request passes three pools: it waits unread, it is received, and it runs. It keeps its room in one pool until
 // it has room in the next one, so no two requests wait for each other. A medium request arrives without the node's
 // consent, so it has no separate stage for waiting. The two sizes share no line, and so a crowd of large requests does
-// not delay medium ones. Requests of at most SmallRequestBytes are not charged.
+// not delay medium ones. Requests of at most SmallRequestBytes are only counted: see Sender.BeginCall.
 type Intake struct {
 	unread    *requestPool // large requests that wait, each with a full window
 	receiving *requestPool // large requests that are being read, or wait to run
@@ -26,6 +26,7 @@ type Intake struct {
 	slow      *requestPool // requests whose senders are slow; nothing waits for this pool
 	running   bySize
 	forwarded bySize // writes of other nodes; separate, because two nodes could otherwise wait for each other
+	calls     callLimit
 
 	isPaused       func() bool // see PauseWhile
 	waits, refused atomic.Uint64
@@ -42,6 +43,7 @@ type IntakeStats struct {
 type Sender struct {
 	intake            *Intake
 	unread, receiving *requestPool
+	calls             callLimit
 }
 
 // Request is the room of one request. It is safe for concurrent use.
@@ -80,6 +82,7 @@ func newIntake(limit Limit) *Intake {
 		slow:      part(2 * receivingFraction),
 		running:   bySize{medium: part(runningFraction), large: part(runningFraction)},
 		forwarded: bySize{medium: part(runningFraction / 2), large: part(runningFraction / 2)},
+		calls:     callLimit{max: int64(limit.orDefault() / limitPerCall)},
 	}
 }
 
@@ -96,6 +99,7 @@ func (in *Intake) NewSender() *Sender {
 		intake:    in,
 		unread:    newRequestPool(in.unread.size / 4 * 3),
 		receiving: newRequestPool(in.receiving.size / 4),
+		calls:     callLimit{max: in.calls.max / 4 * 3},
 	}
 }
 

@@ -20,6 +20,9 @@ const (
 	// SmallRequestBytes is the size up to which a request is not charged, because it is smaller than the call's own
 	// overhead. So leases, locks and health checks never wait.
 	SmallRequestBytes = 4 << 10
+	// limitPerCall is the memory that a node needs to permit one more open call of each kind. A small write takes up
+	// to 50 KB while it runs, so small writes take at most a fifth of the memory.
+	limitPerCall = 256 << 10
 	// RequestWindowBytes is how much of a request a client can send before the node reads it. It is the smallest
 	// flow-control window of gRPC.
 	RequestWindowBytes = 64 << 10

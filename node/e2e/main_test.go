@@ -51,6 +51,7 @@ var needReal = map[string]string{
 	"TestReleasedRoutesExist":                       "the last release",
 	"TestRestartReadsSettingsAgain":                 "exec",
 	"TestSecureCluster":                             "a shell, and etcdctl",
+	"TestSmallRequestsInSmallCgroups":               "cgroups",
 	"TestUpgradeByRolloutUnderLoad":                 "a second binary",
 	"TestUpgradeWithAgentsUnderLoad":                "a second binary",
 	"TestUpgradeOfEmbeddedNodesUnderLoad":           "a second binary",

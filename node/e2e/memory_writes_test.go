@@ -32,10 +32,7 @@ func TestLargeWritesInSmallCgroups(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 	defer cancel()
 	var conns []pb.KVClient
-	for i := range largeWriters {
-		conn, err := grpc.NewClient(addrs[i%len(addrs)], grpc.WithTransportCredentials(insecure.NewCredentials()))
-		mustDo(t, err)
-		defer conn.Close()
+	for _, conn := range connectEach(t, addrs, largeWriters) {
 		conns = append(conns, pb.NewKVClient(conn))
 	}
 	value := []byte(randomValue(1 << 20))
@@ -88,6 +85,54 @@ func TestLargeWritesInSmallCgroups(t *testing.T) {
 			return
 		}
 	}
+}
+
+// No crowd of small requests makes the kernel kill a node that has 512 MiB.
+func TestSmallRequestsInSmallCgroups(t *testing.T) {
+	const crowd, connections = 60_000, 30
+	addrs := freeAddrs(t, 3)
+	c := startInSmallCgroups(t, addrs)
+	conns := connectEach(t, addrs, connections)
+	put := &pb.PutRequest{Key: []byte("small"), Value: []byte(randomValue(4000))}
+	for _, kind := range []struct {
+		name string
+		send func(*grpc.ClientConn) error
+	}{
+		{"puts", func(c *grpc.ClientConn) error { return errorOf(pb.NewKVClient(c).Put(t.Context(), put)) }},
+		{"gets", func(c *grpc.ClientConn) error {
+			return errorOf(pb.NewKVClient(c).Range(t.Context(), &pb.RangeRequest{Key: put.Key}))
+		}},
+		{"grants", func(c *grpc.ClientConn) error {
+			return errorOf(pb.NewLeaseClient(c).LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: 600}))
+		}},
+	} {
+		c.eventually(time.Minute, func() error { return kind.send(conns[0]) })
+		var answered, refused atomic.Int64
+		_ = inParallel(crowd, func(i int) error {
+			if err := kind.send(conns[i%connections]); err == nil {
+				answered.Add(1)
+			} else if errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) {
+				refused.Add(1)
+			}
+			return nil // a machine that is short of CPU lets some requests time out
+		})
+		if dead := len(c.procs) - len(c.alive()); dead > 0 || answered.Load() == 0 {
+			t.Fatalf("%s: got %d dead nodes and %d answers, want none and some", kind.name, dead, answered.Load())
+		}
+		t.Logf("%s: %d answered, %d refused, peak memory %v kB",
+			kind.name, answered.Load(), refused.Load(), c.peakMemory())
+	}
+}
+
+// connectEach returns n separate connections, which are spread over the addresses.
+func connectEach(t *testing.T, addrs []string, n int) (conns []*grpc.ClientConn) {
+	for i := range n {
+		conn, err := grpc.NewClient(addrs[i%len(addrs)], grpc.WithTransportCredentials(insecure.NewCredentials()))
+		mustDo(t, err)
+		t.Cleanup(func() { conn.Close() })
+		conns = append(conns, conn)
+	}
+	return conns
 }
 
 // useSmallRequests renews a lease, and writes and reads a key with it, until done has a result. It returns the longest

@@ -182,6 +182,11 @@ func (s *Server) answer(
 			return nil, admissionStatus(ctx, info.FullMethod, base.ErrStopped)
 		}
 		defer s.calls.end()
+		call, err := admitCall(ctx, info.FullMethod)
+		if err != nil {
+			return nil, err
+		}
+		defer call.end()
 	}
 	pass, err := s.authorize(ctx, info.FullMethod, req)
 	if err != nil {

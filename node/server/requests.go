@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"errors"
+	"strings"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -21,6 +22,36 @@ var errBusy = rpctypes.ErrGRPCRequestTooManyRequests
 type incoming struct {
 	budget *connBudget
 	room   *memory.Request // nil until the request is admitted
+}
+
+// openCall is the room of a unary call. The zero value has none.
+type openCall struct {
+	sender *memory.Sender
+	kind   memory.CallKind
+}
+
+// admitCall counts a client's unary call, or refuses it if the node has too many. The calls of the HTTP handler are not
+// counted, because each has a connection, and because a health probe must not fail for the load.
+func admitCall(ctx context.Context, method string) (openCall, error) {
+	budget := connOf(ctx).budget
+	if budget == nil || !isClientRequest(method) {
+		return openCall{}, nil
+	}
+	call := openCall{sender: budget.sender, kind: memory.OtherCall}
+	if strings.HasPrefix(method, "/etcdserverpb.KV/") {
+		call.kind = memory.KeyCall
+	}
+	if !call.sender.BeginCall(call.kind) {
+		budget.backlog.memory.Requests().CountRefusal()
+		return openCall{}, errBusy
+	}
+	return call, nil
+}
+
+func (c openCall) end() {
+	if c.sender != nil {
+		c.sender.EndCall(c.kind)
+	}
 }
 
 // admit returns when there is room to read a request of the given size.

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/transport/checksum"
 )
@@ -90,6 +91,49 @@ func TestLargeRequestsWaitWhileSmallerOnesPass(t *testing.T) {
 		}
 	}
 	awaitRequests(t, budget, "no room held", func(s memory.IntakeStats) bool { return s.Held == 0 })
+}
+
+func TestCrowdOfSmallRequestsIsLimited(t *testing.T) {
+	const crowd, limitOfConnection = 1000, 384
+	n := newFakeNode()
+	var writes atomic.Int64
+	unblock := make(chan struct{})
+	n.write = func(context.Context) (proto.Message, error) {
+		if writes.Add(1) <= limitOfConnection {
+			<-unblock
+		}
+		return &pb.PutResponse{}, nil
+	}
+	_, address, kv := serveSmall(t, n)
+	results := make(chan error, crowd)
+	for range crowd {
+		go func() { results <- putOfSize(t.Context(), kv, 10) }()
+	}
+	for range crowd - limitOfConnection {
+		if err := <-results; !errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) {
+			t.Fatalf("a request above the limit: got %v, want a refusal", err)
+		}
+	}
+	awaitCount(t, &writes, limitOfConnection)
+
+	other, err := dial.Direct(address)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer other.Close()
+	if err := putOfSize(t.Context(), pb.NewKVClient(other), 10); err != nil {
+		t.Errorf("a request of another connection: %v", err)
+	}
+
+	close(unblock)
+	for range limitOfConnection {
+		if err := <-results; err != nil {
+			t.Errorf("a request that was admitted: %v", err)
+		}
+	}
+	if err := putOfSize(t.Context(), kv, 10); err != nil {
+		t.Errorf("a request after the crowd: %v", err)
+	}
 }
 
 func TestStalledSendersMakeWay(t *testing.T) {
