@@ -23,3 +23,11 @@ func CLI(cfg Config, id shard.ID, args []string) (*exec.Cmd, error) {
 	cmd.Env = []string{"REDISCLI_AUTH=" + password, "VALKEYCLI_AUTH=" + password}
 	return cmd, cmd.Err
 }
+
+// cliCommand returns the command line with which an operator sends a command to the local server of a shard.
+func cliCommand(id shard.ID, command string) string {
+	if id == 0 {
+		return "cairn-valkey cli " + command
+	}
+	return fmt.Sprintf("cairn-valkey cli --shard %d %s", id, command)
+}

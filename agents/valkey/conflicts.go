@@ -18,6 +18,9 @@ import (
 
 const backlogSize = "repl-backlog-size"
 
+// refusalCommand is the command with which the module refuses an application at maxclients.
+const refusalCommand = "cairn.full"
+
 // number returns a parameter as a number, or 0. A server spells every size in bytes.
 func (r readBack) number(name string) uint64 { return info(r.parameters).number(name) }
 
@@ -55,7 +58,8 @@ func (s *settings) conflicts() (found []shard.Remark) {
 		refuse("maxclients", "the limit of open files allows only %d: raise that limit in the agent's unit",
 			p.number("maxclients"))
 	case p.number("maxclients") < minClients:
-		refuse("maxclients", "it also counts the connections of agents and replicas: set at least %d", minClients)
+		refuse("maxclients", "%d of them are reserved for agents and replicas: set at least %d",
+			reservedClients, minClients)
 	}
 	for _, name := range slices.Sorted(maps.Keys(s.Users)) {
 		for rule := range strings.FieldsSeq(s.Users[name].Rules) {
@@ -100,28 +104,42 @@ func inSafeOrder(names []string, got, want readBack) []string {
 	return append(others, "maxmemory")
 }
 
-// refusalWatch finds the limits at which a primary refuses writes. Another primary would have the same limits, so they
-// are no reason for a failover.
+// refusalWatch finds the limits at which a server refuses writes or clients. Another primary would have the same
+// limits, so they are no reason for a failover.
 type refusalWatch struct {
+	shard           shard.ID
+	memory, clients limitWatch
+	shortAt         time.Time // since when the primary has too few replicas; zero if it has enough
+}
+
+// limitWatch follows the refusals at one limit.
+type limitWatch struct {
 	hasCount  bool
-	count     uint64    // of the errors OOM
+	count     uint64    // of the refusals
 	refusedAt time.Time // when count last grew; zero if the server has had room since
-	shortAt   time.Time // since when the primary has too few replicas; zero if it has enough
 }
 
 // observe is called with each state of the server. wantReplicas is the operator's min-replicas-to-write.
 func (w *refusalWatch) observe(now time.Time, i info, wantReplicas uint64) (found shard.Conditions) {
-	count, limit := i.refusedForMemory(), i.number("maxmemory")
-	if w.hasCount && count > w.count {
-		w.refusedAt = now
+	clients := i.number("connected_clients")
+	if w.clients.hasRefused(now, i.refusedClients(), clients, i.clientLimit()) || i.isFull() {
+		c := shard.Condition{
+			Kind: "max-clients",
+			Text: fmt.Sprintf("the server refuses new clients, because maxclients is %s, "+
+				"of which %d are reserved for agents and replicas", i["maxclients"], reservedClients),
+			Remedy: "raise maxclients, or close connections: " + cliCommand(w.shard, "client kill user NAME"),
+			Risk:   true,
+		}
+		if !i.isPrimary() {
+			c.Effect = shard.Degraded
+		}
+		found = append(found, c)
 	}
-	w.hasCount = true
-	w.count = count
-	if limit == 0 || i.countedMemory() < limit-limit/roomDivisor {
-		w.refusedAt = time.Time{}
-	}
+
+	limit := i.number("maxmemory")
+	hasRefused := w.memory.hasRefused(now, i.refusedForMemory(), i.countedMemory(), limit)
 	isOver := limit > 0 && i.countedMemory() > limit && i["maxmemory_policy"] == "noeviction"
-	if i.isPrimary() && (isOver || now.Sub(w.refusedAt) < refusalMemory) {
+	if i.isPrimary() && (isOver || hasRefused) {
 		found = append(found, shard.Condition{
 			Kind: "out-of-memory",
 			Text: fmt.Sprintf("the primary refuses writes, because it has reached its maxmemory of %s, "+
@@ -146,4 +164,32 @@ func (w *refusalWatch) observe(now time.Time, i info, wantReplicas uint64) (foun
 		})
 	}
 	return found
+}
+
+// hasRefused records the number of refusals, and reports whether a recent one still matters. A limit of 0 is none.
+func (w *limitWatch) hasRefused(now time.Time, count, used, limit uint64) bool {
+	if w.hasCount && count > w.count {
+		w.refusedAt = now
+	}
+	w.hasCount = true
+	w.count = count
+	if limit == 0 || used < limit-limit/roomDivisor {
+		w.refusedAt = time.Time{}
+	}
+	return now.Sub(w.refusedAt) < refusalMemory
+}
+
+// clientLimit returns the number of clients at which the module refuses applications.
+func (i info) clientLimit() uint64 {
+	return i.number("maxclients") - min(i.number("maxclients"), reservedClients)
+}
+
+// isFull reports whether the server would refuse an application.
+func (i info) isFull() bool {
+	return i.clientLimit() > 0 && i.number("connected_clients") >= i.clientLimit()
+}
+
+// refusedClients returns the number of connections that Valkey or the module has refused because of maxclients.
+func (i info) refusedClients() uint64 {
+	return i.number("rejected_connections") + parsePairs(i["cmdstat_"+refusalCommand]).number("calls")
 }

@@ -100,6 +100,7 @@ func newDriver(m *machine, s supervisor.Server) (*driver, error) {
 	}
 	local := connectLocally(filepath.Join(s.Dir, socketFile), password)
 	d := &driver{machine: m, server: s, password: password, local: local, updating: semaphore.NewWeighted(1)}
+	d.refusals.shard = s.Shard
 	d.attempts = new(tasks.Guarded[syncAttempts])
 	path = filepath.Join(s.DataDir, recordFile)
 	text, err := os.ReadFile(path)

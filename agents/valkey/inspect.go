@@ -35,7 +35,7 @@ func (d *driver) Inspect(ctx context.Context) (shard.Conditions, error) {
 	if err != nil {
 		return nil, err
 	}
-	found := slices.Concat(names, compareUsers(users, d.usersOf(want), own.isPrimary()), d.checkLogin(ctx, own))
+	found := slices.Concat(names, compareUsers(users, d.usersOf(want), own.isPrimary()), d.checkLogin(ctx))
 	if leader := d.follower.leaderSeen.Load(); leader != nil && !own.isPrimary() {
 		found = slices.Concat(found, compareModules(own, leader), compareMemory(own, leader))
 	}
@@ -55,7 +55,7 @@ func (d *driver) isInForce(ctx context.Context, s *settings, c *certificate) boo
 
 // checkLogin logs in at the server's public address. Only a refusal counts, because a machine may be unable to reach
 // its own address. The node tests whether other machines can connect.
-func (d *driver) checkLogin(ctx context.Context, own info) (found shard.Conditions) {
+func (d *driver) checkLogin(ctx context.Context) (found shard.Conditions) {
 	address := net.JoinHostPort(d.server.Host, strconv.Itoa(d.server.Port))
 	conn, _, err := d.machine.connect(address, d.machine.peerLogins).dial(ctx)
 	if err == nil {
@@ -64,12 +64,8 @@ func (d *driver) checkLogin(ctx context.Context, own info) (found shard.Conditio
 	}
 	text := fmt.Sprintf("cannot log in at %s: %v", address, err)
 	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
-	switch isFull := hasCode(err, "ERR max number of clients"); {
-	case isFull && own.isPrimary(): // its clients would fill a successor too
-		const remedy = "raise maxclients, or close connections"
-		return shard.Conditions{{Kind: "login", Text: text, Remedy: remedy, Risk: true}}
-	case isFull:
-		return found.With("login", shard.Degraded, text)
+	switch {
+	case hasCode(err, "ERR max number of clients"): // Observe reports that
 	case isUntrusted:
 		return shard.Conditions{{Kind: "login", Text: text, Remedy: "renew its certificate", Effect: shard.Unfit}}
 	case isReply(err), errors.Is(err, syscall.ECONNREFUSED):

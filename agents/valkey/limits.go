@@ -60,10 +60,12 @@ const (
 	maxBacklogBytes = 64 << 20
 	minBacklogBytes = 16 << 10
 	backlogDivisor  = 16
-	// minClients leaves room for four replicas with their agents, for the local agent, and for some clients.
-	minClients = 32
-	// A write that was refused for lack of memory is reported for refusalMemory, so that the report does not flap, or
-	// until 1/roomDivisor of maxmemory is free.
+	// reservedClients is the part of maxclients that the module keeps from applications. It has room for four replicas
+	// with their agents, and for the local agent. minClients leaves as many connections to applications.
+	reservedClients = 16
+	minClients      = 2 * reservedClients
+	// A write or a client that was refused at a limit is reported for refusalMemory, so that the report does not flap,
+	// or until 1/roomDivisor of that limit is free.
 	refusalMemory = time.Minute
 	roomDivisor   = 10
 	// replicasReturnWithin is how long a primary may lack replicas unreported, as it does after each promotion.

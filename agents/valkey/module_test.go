@@ -238,6 +238,51 @@ func TestAgentRefusesOlderModule(t *testing.T) {
 	}
 }
 
+//test:ci
+//test:sanitizers
+func TestModuleReservesConnectionsForAgentsAndReplicas(t *testing.T) {
+	s := startPrimary(t, "--maxclients", "20")
+	for range 20 - 16 - 1 { // the agent has one connection
+		s.must(s.dial().Do("SET", "a", 1))
+	}
+	for _, command := range []string{"GET a", "AUTH default any", "HELLO 3", "CONFIG GET port"} {
+		conn := s.send(command)
+		if _, err := conn.Receive(); fmt.Sprint(err) != "ERR max number of clients reached" {
+			t.Errorf("%s: got %v, want the error of a full server", command, err)
+		}
+		s.wantClosed(command, conn)
+	}
+	agent, impostor, silent := s.send("AUTH cairn any"), s.send("AUTH cairn-other wrong"), s.dial()
+	s.must(agent.Receive())
+	if _, err := impostor.Receive(); err == nil {
+		t.Fatal("a wrong password was accepted")
+	}
+	s.wantClosed("a client whose login has failed", impostor)
+	s.wantClosed("a client that sends nothing", silent)
+	s.must(agent.Do("PING"))
+
+	replica := startServer(t)
+	replica.follow(s)
+	replica.await("the link", func() bool { return replica.has("master_link_status:up") })
+}
+
+// The module closes a connection by logging it out, and a script has the rights of its client's present user.
+//
+//test:ci
+//test:sanitizers
+func TestModuleRefusalGrantsNoRightsOfDefaultUser(t *testing.T) {
+	s := startPrimary(t, "--user", "shop", "on", "nopass", "~shop:*", "+@all")
+	conn := s.dial()
+	s.must(conn.Do("AUTH", "shop", "any"))
+	s.must(conn.Do("MULTI"))
+	s.must(conn.Do("CAIRN.FULL"))
+	s.must(conn.Do("EVAL", "return redis.call('SET', 'forbidden', 1)", 0))
+	s.must(conn.Do("EXEC"))
+	if n, err := redis.Int(s.dial().Do("EXISTS", "forbidden")); n != 0 || err != nil {
+		t.Errorf("got %d keys, %v, want none that the user's rules forbid", n, err)
+	}
+}
+
 // send sends commands from a new client, without waiting for their replies.
 func (s *server) send(commands ...string) redis.Conn {
 	conn := s.dial()

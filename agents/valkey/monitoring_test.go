@@ -93,6 +93,32 @@ func TestDashboardAndAlerts(t *testing.T) {
 	}
 }
 
+// A replica or an agent that cannot return would leave the primary without a successor.
+func TestReplicasAndAgentsReturnWhileClientsTakeAllConnections(t *testing.T) {
+	c := newCluster(t, 3)
+	for _, m := range c.machines {
+		m.config["parameters"] = map[string]string{"maxclients": "32"}
+	}
+	c.start()
+	c.create()
+	primary := c.settle(0)
+	replica := c.others(primary)[0]
+	replica.shutDown()
+	for range 32 {
+		if conn, err := c.dialServer(primary.IP + ":6379"); err == nil {
+			defer conn.Close()
+		}
+	}
+	replica.start()
+	c.settle(0)
+	c.Must(rig.Contains(primary.agent("cli", "client", "list"), "user=default"))
+	c.Await("the status", func() error {
+		out, _ := c.Try("status")
+		return rig.Contains(out, "refuses new clients")
+	})
+	c.transfer(replica)
+}
+
 // dashboardQueries returns the queries of all panels, with values for their variables.
 func dashboardQueries(c *cluster) (queries []string) {
 	var dashboard struct {

@@ -28,11 +28,11 @@ func (i info) traffic() *shard.Traffic {
 		stats := parsePairs(value)
 		failed := stats.number("failed_calls") + stats.number("rejected_calls")
 		switch {
+		case name == "auth" || name == "hello" || name == refusalCommand: // a refused client sends nothing else
+			calls += failed
 		case strings.HasPrefix(name, "cairn."):
 			moduleMicros += stats.number("usec")
 			ownErrors += failed
-		case name == "auth" || name == "hello": // a client that cannot log in sends nothing else
-			calls += failed
 		case slices.Contains(agentCommands, name):
 			otherMicros += stats.number("usec")
 			ownErrors += failed

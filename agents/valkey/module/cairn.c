@@ -17,6 +17,8 @@
  * commands. A write that began under the lease may be acknowledged after it, and is then like any other write that no
  * replica has.
  *
+ * The module also keeps the last RESERVED_CLIENTS of maxclients for agents and replicas: see on_client_change.
+ *
  * The server must have "replica-serve-stale-data no". Clients must be denied the commands in deniedCommands (conf.go).
  * All users but "cairn" and "cairn-*" belong to applications. Without arguments, the module never sees a lease.
  */
@@ -36,7 +38,9 @@ typedef struct Context Context;
 typedef struct String String;
 typedef struct Reply Reply;
 typedef struct Command Command;
+typedef struct Info Info;
 typedef struct { uint64_t id, version; } Event;
+typedef struct { uint64_t version, flags, id; } Client; /* further fields follow */
 typedef int (*Handler)(Context *, String **, int);
 typedef void (*Listener)(Context *, Event, uint64_t, void *);
 
@@ -46,6 +50,7 @@ enum { FLAG_SCRIPT = 1 << 0, FLAG_PRIMARY = 1 << 2, FLAG_LOADING = 1 << 13, FLAG
 enum { REPLY_ARRAY = 3 };
 enum { FILTER_NOT_OWN_COMMANDS = 1 << 0 };
 enum { EVENT_ROLE_CHANGED = 0, NOW_PRIMARY = 0 };
+enum { EVENT_CLIENT = 4, CONNECTED = 0 };
 enum { EVENT_LOOP = 15, BEFORE_SLEEP = 0 };
 
 #define API(X) \
@@ -59,6 +64,10 @@ enum { EVENT_LOOP = 15, BEFORE_SLEEP = 0 };
 	X(unsigned long long, GetClientId, (Context *)) \
 	X(int, GetClientInfoById, (void *, uint64_t)) \
 	X(String *, GetClientUserNameById, (Context *, uint64_t)) \
+	X(int, DeauthenticateAndCloseClient, (Context *, uint64_t)) \
+	X(Info *, GetServerInfo, (Context *, const char *)) \
+	X(long long, ServerInfoGetFieldSigned, (Info *, const char *, int *)) \
+	X(void, FreeServerInfo, (Context *, Info *)) \
 	X(unsigned long long, CommandFilterGetClientId, (Command *)) \
 	X(String *, CommandFilterArgGet, (Command *, int)) \
 	X(const char *, StringPtrLen, (const String *, size_t *)) \
@@ -93,6 +102,10 @@ API(DECLARE)
 #define HOLD_POLL_MS 2
 /* ENDLESS_MS is the length of each pause. It must not end unseen, because a paused command skips the filter. */
 #define ENDLESS_MS "31536000000"
+/* RESERVED_CLIENTS is reservedClients in limits.go. */
+#define RESERVED_CLIENTS 16
+/* LOGIN_NS is how long a reserved connection may take to log in. A replica needs one round trip for its PING first. */
+#define LOGIN_NS (1000 * 1000 * 1000ull)
 
 /* monitoring_commands are those with which an application may log in to any server, and inspect it. */
 static const char *const monitoring_commands[] = {
@@ -117,6 +130,10 @@ static long long turns;   /* of the event loop, which does not turn during a scr
 static uint64_t agent;    /* the client that has last run CAIRN.DO */
 static uint64_t promoter; /* the client that has run CAIRN.LEAD in this turn of the event loop */
 static uint64_t caller;   /* on a replica, the client of the latest command, and so of a running script */
+
+/* newcomers are the reserved connections that have not shown yet that they belong to an agent or a replica. */
+static struct { uint64_t client, deadline; } newcomers[RESERVED_CLIENTS];
+static int newcomer_count;
 
 #define RUN(...) run(Call(self, __VA_ARGS__))
 
@@ -155,6 +172,13 @@ static void release_clients(void)
 		RUN("CLIENT", "ccc", "PAUSE", ENDLESS_MS, "WRITE");
 }
 
+static bool is_user_of_agents(String *user)
+{
+	const char *name = StringPtrLen(user, NULL);
+
+	return strcmp(name, "cairn") == 0 || strncmp(name, "cairn-", strlen("cairn-")) == 0;
+}
+
 /* is_application reports whether a client is a connection with an application's user. The primary has no user. */
 static bool is_application(uint64_t client)
 {
@@ -162,8 +186,7 @@ static bool is_application(uint64_t client)
 
 	if (user == NULL)
 		return false;
-	const char *name = StringPtrLen(user, NULL);
-	bool is_agent = strcmp(name, "cairn") == 0 || strncmp(name, "cairn-", strlen("cairn-")) == 0;
+	bool is_agent = is_user_of_agents(user);
 	FreeString(self, user);
 	return !is_agent;
 }
@@ -314,6 +337,79 @@ static void filter(Command *command)
 		RUN("CLIENT", "c", "UNPAUSE");
 }
 
+/* find_newcomer returns an index of newcomers, or -1. */
+static int find_newcomer(uint64_t client)
+{
+	for (int i = 0; i < newcomer_count; i++)
+		if (newcomers[i].client == client)
+			return i;
+	return -1;
+}
+
+static void forget_newcomer(int i)
+{
+	if (i >= 0)
+		newcomers[i] = newcomers[--newcomer_count];
+}
+
+/* is_reserve_in_use does not count the replicas, so they always take their connections from the reserve. */
+static bool is_reserve_in_use(void)
+{
+	Info *info = GetServerInfo(NULL, "clients");
+	long long connected = ServerInfoGetFieldSigned(info, "connected_clients", NULL);
+	long long limit = ServerInfoGetFieldSigned(info, "maxclients", NULL);
+
+	FreeServerInfo(NULL, info);
+	return limit > RESERVED_CLIENTS && connected > limit - RESERVED_CLIENTS;
+}
+
+/*
+ * on_client_change notes each connection that takes a place of the reserve. Valkey reserves none, so applications could
+ * keep a replica or an agent from returning. Only its login shows to whom a connection belongs.
+ */
+static void on_client_change(Context *ctx, Event event, uint64_t subevent, void *data)
+{
+	uint64_t client = ((Client *) data)->id;
+
+	if (subevent != CONNECTED) {
+		forget_newcomer(find_newcomer(client));
+	} else if (newcomer_count < RESERVED_CLIENTS && is_reserve_in_use()) { /* Valkey refuses any further ones */
+		newcomers[newcomer_count].client = client;
+		newcomers[newcomer_count].deadline = cairn_lease_now() + LOGIN_NS;
+		newcomer_count++;
+	}
+}
+
+/* refuse_newcomer turns each command of a newcomer into CAIRN.FULL, except for the logins of agents and replicas. */
+static void refuse_newcomer(Command *command)
+{
+	static const char name[] = "cairn.full";
+
+	if (newcomer_count == 0)
+		return;
+	uint64_t client = CommandFilterGetClientId(command);
+	if (find_newcomer(client) < 0 || !is_application(client) || is_named(command, "ping"))
+		return;
+	if (is_named(command, "auth") && CommandFilterArgsCount(command) == 3 &&
+	    is_user_of_agents(CommandFilterArgGet(command, 1)))
+		return;
+	CommandFilterArgReplace(command, 0, CreateString(NULL, name, strlen(name)));
+}
+
+/* expire_newcomers closes the reserved connections that have not logged in as an agent or a replica in time. */
+static void expire_newcomers(void)
+{
+	for (int i = newcomer_count - 1; i >= 0; i--) {
+		uint64_t client = newcomers[i].client;
+
+		if (cairn_lease_now() < newcomers[i].deadline)
+			continue;
+		forget_newcomer(i);
+		if (is_application(client))
+			DeauthenticateAndCloseClient(self, client);
+	}
+}
+
 /* on_event_loop runs before the replies of a turn are sent. It drops them if a slow command has outlasted the lease. */
 static void on_event_loop(Context *ctx, Event event, uint64_t subevent, void *data)
 {
@@ -321,6 +417,7 @@ static void on_event_loop(Context *ctx, Event event, uint64_t subevent, void *da
 		return;
 	turns++;
 	promoter = 0;
+	expire_newcomers();
 	settle();
 }
 
@@ -416,6 +513,19 @@ static int turns_command(Context *ctx, String **argv, int argc)
 	return ReplyWithLongLong(ctx, turns);
 }
 
+/* CAIRN.FULL ends a connection with Valkey's own error, which clients know. */
+static int full_command(Context *ctx, String **argv, int argc)
+{
+	uint64_t client = GetClientId(ctx);
+
+	/* No ACL rule applies to this command, and the rest of a transaction would run as the default user. */
+	if (find_newcomer(client) < 0)
+		return ReplyWithError(ctx, "NOPERM only the module may use this command");
+	ReplyWithError(ctx, "ERR max number of clients reached");
+	DeauthenticateAndCloseClient(ctx, client);
+	return OK;
+}
+
 /* CAIRN.KILL SCRIPT|FUNCTION runs the subcommand KILL, which a replica refuses to clients while its link is down. */
 static int kill_command(Context *ctx, String **argv, int argc)
 {
@@ -483,6 +593,7 @@ int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 	/* The arguments of CAIRN.DO include passwords, and every user may read the slow log. */
 	const char *flags = "admin deny-script allow-stale allow-loading no-slowlog no-monitor";
 	const char *busy_flags = "admin deny-script allow-stale allow-busy";
+	const char *login_flags = "no-auth deny-script allow-stale allow-loading allow-busy no-slowlog no-monitor";
 
 #define RESOLVE(result, name, parameters) \
 	if (resolve("ValkeyModule_" #name, &name) != OK) \
@@ -506,7 +617,10 @@ int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 	    CreateCommand(ctx, "cairn.turns", turns_command, busy_flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.kill", kill_command, busy_flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.config", config_command, flags, 0, 0, 0) != OK ||
+	    CreateCommand(ctx, "cairn.full", full_command, login_flags, 0, 0, 0) != OK ||
 	    RegisterCommandFilter(ctx, redirect_config_get, FILTER_NOT_OWN_COMMANDS) == NULL ||
+	    RegisterCommandFilter(ctx, refuse_newcomer, FILTER_NOT_OWN_COMMANDS) == NULL ||
+	    SubscribeToServerEvent(ctx, (Event) {EVENT_CLIENT, 1}, on_client_change) != OK ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_ROLE_CHANGED, 1}, on_role_change) != OK ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_LOOP, 1}, on_event_loop) != OK ||
 	    RegisterCommandFilter(ctx, filter, FILTER_NOT_OWN_COMMANDS) == NULL)
