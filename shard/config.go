@@ -15,6 +15,9 @@ type Config struct {
 	// Features lists the features that are permanently enabled. Every node supports them, so the database may use
 	// formats and messages that its older versions do not know.
 	Features []string
+	// DeferRestarts is set if all nodes get these settings at once, because a secret has changed. The database must not
+	// restart a server for them, unless it staggers those restarts itself. Verify reports what waits for a restart.
+	DeferRestarts bool
 }
 
 // Verification is what a database reads back from its running state.

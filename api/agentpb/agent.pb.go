@@ -3590,6 +3590,7 @@ type Config struct {
 	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
 	Settings      []byte                 `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"` // a JSON object
 	Features      []string               `protobuf:"bytes,3,rep,name=features,proto3" json:"features,omitempty"`
+	DeferRestarts bool                   `protobuf:"varint,4,opt,name=defer_restarts,json=deferRestarts,proto3" json:"defer_restarts,omitempty"` // see shard.Config
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3643,6 +3644,13 @@ func (x *Config) GetFeatures() []string {
 		return x.Features
 	}
 	return nil
+}
+
+func (x *Config) GetDeferRestarts() bool {
+	if x != nil {
+		return x.DeferRestarts
+	}
+	return false
 }
 
 type ConfigureRequest struct {
@@ -4574,11 +4582,12 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x03 \x01(\fR\x03end\"\x11\n" +
-	"\x0fSalvageResponse\"Z\n" +
+	"\x0fSalvageResponse\"\x81\x01\n" +
 	"\x06Config\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x1a\n" +
 	"\bsettings\x18\x02 \x01(\fR\bsettings\x12\x1a\n" +
-	"\bfeatures\x18\x03 \x03(\tR\bfeatures\"B\n" +
+	"\bfeatures\x18\x03 \x03(\tR\bfeatures\x12%\n" +
+	"\x0edefer_restarts\x18\x04 \x01(\bR\rdeferRestarts\"B\n" +
 	"\x10ConfigureRequest\x12.\n" +
 	"\x06config\x18\x01 \x01(\v2\x16.cairn.agent.v1.ConfigR\x06config\"\x13\n" +
 	"\x11ConfigureResponse\"?\n" +

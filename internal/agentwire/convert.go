@@ -248,12 +248,22 @@ func ConvertAll[A, B any](in []A, convert func(A) B) (out []B) {
 
 // EncodeConfig encodes a configuration.
 func EncodeConfig(c shard.Config) *agentpb.Config {
-	return &agentpb.Config{Version: c.Version, Settings: c.Settings, Features: c.Features}
+	return &agentpb.Config{
+		Version:       c.Version,
+		Settings:      c.Settings,
+		Features:      c.Features,
+		DeferRestarts: c.DeferRestarts,
+	}
 }
 
 // DecodeConfig reverses EncodeConfig.
 func DecodeConfig(c *agentpb.Config) shard.Config {
-	return shard.Config{Version: c.GetVersion(), Settings: c.GetSettings(), Features: c.GetFeatures()}
+	return shard.Config{
+		Version:       c.GetVersion(),
+		Settings:      c.GetSettings(),
+		Features:      c.GetFeatures(),
+		DeferRestarts: c.GetDeferRestarts(),
+	}
 }
 
 // EncodeVerification returns the message for v.

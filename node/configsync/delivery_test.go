@@ -35,6 +35,7 @@ type database struct {
 
 	mu       sync.Mutex
 	settings string
+	defers   bool // the latest Config.DeferRestarts
 	busy     bool
 	calls    int
 	verdict  shard.Verification
@@ -50,7 +51,7 @@ func (db *database) Configure(_ context.Context, c shard.Config) error {
 	case db.refuses != "" && strings.Contains(string(c.Settings), db.refuses):
 		return fmt.Errorf("cannot use %s", c.Settings)
 	}
-	db.settings = string(c.Settings)
+	db.settings, db.defers = string(c.Settings), c.DeferRestarts
 	return nil
 }
 
@@ -489,5 +490,38 @@ func TestChangedSecretReachesReceiversWithoutRollout(t *testing.T) {
 		}
 		apply("third", "<nil>")
 		n.want(`{"key":"third"}`, `{"key":"third"}`)
+	})
+}
+
+func TestChangedSecretDefersRestartsUntilRollout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		setSecret := func(value string) {
+			if err := writeState(filepath.Join(dir, "secrets", "k"), []byte(value)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		setSecret("first")
+		n := startNode(t, dir, "key: ${secret:k}", "key: ${secret:k}\nx: 2", "key: ${secret:k}\nx: 3")
+		want := func(when string, deferred bool) {
+			t.Helper()
+			n.firstDB.set(func() {
+				if n.firstDB.defers != deferred {
+					t.Errorf("%s: got DeferRestarts = %t, want %t", when, n.firstDB.defers, deferred)
+				}
+			})
+		}
+		n.tell(1, 0)
+		want("after the start", false)
+		setSecret("second")
+		n.firstDB.set(func() { n.firstDB.verdict.Differences = map[string]string{"key": "first"} })
+		if s := n.tell(1, 0); !strings.Contains(fmt.Sprint(s.Differences), "cairn restart") {
+			t.Errorf("got %v, want a difference that names the remedy", s)
+		}
+		want("after a change of the secret", true)
+		n.tell(2, 0)
+		want("after a version that all nodes may get at once", true)
+		n.tell(3, 7)
+		want("in a rollout", false)
 	})
 }

@@ -128,7 +128,8 @@ func (busyError) Is(target error) bool { return target == shard.ErrBusy }
 
 // configure calls the receivers of a document. trial is set while a rollout tries the version out. Outside a rollout, a
 // version may reach all nodes at once. So configure then skips the receivers whose settings stay the same, to avoid
-// reloading every server together. If one receiver is busy and another one refuses, it returns the refusal.
+// reloading every server together. If a secret has changed, it defers restarts until the next trial or the next start
+// of the node, which rollouts stagger. If one receiver is busy and another one refuses, it returns the refusal.
 func (d *Delivery) configure(name string, v *version, trial bool) (result error) {
 	assert.Debug(v.parsed != nil, "the receivers get a version that was not parsed")
 	if v.Number > 0 && !exists(d.path(name, deliveredFile)) {
@@ -136,12 +137,14 @@ func (d *Delivery) configure(name string, v *version, trial bool) (result error)
 			return busyError{err}
 		}
 	}
+	_, hasNewSecrets := d.dueSecrets(name)
 	for i, r := range d.cfg.Receivers {
 		if r.Document != name {
 			continue
 		}
 		c, secrets, err := d.resolve(v, r)
 		last := d.lastAccepted[i]
+		c.DeferRestarts = !trial && (hasNewSecrets || last.DeferRestarts)
 		if err == nil && (trial || c.Version == 0 || !bytes.Equal(c.Settings, last.Settings) ||
 			!slices.Equal(c.Features, last.Features)) {
 			ctx, cancel := context.WithTimeout(d.ctx, configureTimeout)

@@ -93,6 +93,9 @@ func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatu
 		value := secrets.Hide(got.Differences[key])
 		if settings.HasSecret(key) {
 			value = "(secret)"
+			if d.lastAccepted[i].DeferRestarts {
+				value = "(secret; if its new value needs a restart, run cairn restart --all)"
+			}
 		}
 		if v.Number > 0 { // otherwise Cairn does not manage the settings
 			status.Differences = append(status.Differences, key+"="+value)

@@ -15,7 +15,8 @@ import (
 
 // A secret can change while its document keeps its version. The node remembers no former value, so after a restart it
 // would use the new one in any case. If the other nodes kept the old value, the password of a database would depend on
-// which of them leads. So every node passes a new value on as soon as it has it, without a rollout.
+// which of them leads. So every node passes a new value on as soon as it has it, without a rollout. Nothing
+// staggers that, so a setting that needs a restart waits for one (shard.Config.DeferRestarts).
 
 // secretsState describes the secrets with which the receivers of a version were last configured.
 type secretsState struct {

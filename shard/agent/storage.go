@@ -275,11 +275,21 @@ func (a *server) decode(m *agentpb.Copy) shard.Copy {
 	return c
 }
 
+// RestartDeferrer is an optional interface of a storage whose restarts are not decided by its method Configure. The
+// storage of package supervisor implements it, so the agents that embed that storage need not.
+type RestartDeferrer interface {
+	// DeferRestarts is called before each call of Configure, with the value of shard.Config.DeferRestarts.
+	DeferRestarts(bool)
+}
+
 // Configure implements agentpb.AgentServer.
 func (a *server) Configure(ctx context.Context, req *agentpb.ConfigureRequest) (*agentpb.ConfigureResponse, error) {
 	c, ok := a.storage.(shard.Configurable)
 	if !ok {
 		return a.UnimplementedAgentServer.Configure(ctx, req)
+	}
+	if d, ok := a.storage.(RestartDeferrer); ok {
+		d.DeferRestarts(req.Config.GetDeferRestarts())
 	}
 	err := c.Configure(ctx, agentwire.DecodeConfig(req.Config))
 	if errors.Is(err, shard.ErrBusy) {

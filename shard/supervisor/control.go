@@ -17,6 +17,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/cairndb/cairn/shard/agent"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/health"
 )
@@ -91,6 +92,9 @@ func (p program[C, P, A]) controlHandler(a A, r reporter) http.Handler {
 			var cfg C
 			if err := json.NewDecoder(req.Body).Decode(&cfg); err != nil {
 				return nil, err
+			}
+			if d, ok := any(a).(agent.RestartDeferrer); ok { // the operator reloads one machine at a time
+				d.DeferRestarts(false)
 			}
 			return nil, p.Reload(req.Context(), a, cfg)
 		})

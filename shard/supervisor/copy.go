@@ -42,6 +42,8 @@ type managedCopy struct {
 	disks    disk.Watch
 	notified tasks.Guarded[shard.Conditions] // as of the latest call of notifyOfChanges
 	router   *routing.Router
+	// defersRestarts belongs to the whole storage (see Storage.DeferRestarts).
+	defersRestarts *atomic.Bool
 	// runningLeads counts the calls of Storage.Lead that have not returned. The first lease arrives only after them.
 	runningLeads atomic.Int32
 	// watching lasts until the copy is closed. It bounds the goroutine that watches a silent server.
@@ -126,6 +128,8 @@ func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 		store:   store,
 		traffic: &s.traffic,
 		logFile: filepath.Join(dir, "server.log"),
+
+		defersRestarts: &s.defersRestarts,
 	}
 	m.launcher = s.newLauncher(&process.Launcher{LogFile: m.logFile, PIDFile: filepath.Join(dir, "server.pid")})
 	m.watching, m.stopWatching = context.WithCancel(context.Background())

@@ -114,7 +114,7 @@ type Observation struct {
 	// last position that it has stored, and takes the copy for rolled back.
 	PositionLost bool
 	// NeedsRestart reports that only a restart can put the server's settings in force. The kit restarts a follower when
-	// it has caught up. It never restarts a leader.
+	// it has caught up, unless shard.Config.DeferRestarts is set. It never restarts a leader.
 	NeedsRestart bool
 	// Fault is the reason why the server cannot accept writes, such as a full disk. A leader with a fault is
 	// shard.Blocked. A copy whose promotion has failed is not elected while its fault lasts.

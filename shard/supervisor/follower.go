@@ -138,7 +138,7 @@ func (f *follower) step(ctx context.Context) (streaming bool, _ error) {
 		m.log.Info("the copy has caught up", "epoch", before.assignment.Epoch)
 		m.notify()
 	}
-	if caughtUp && o.NeedsRestart && !before.ledger.Paused {
+	if caughtUp && o.NeedsRestart && !before.ledger.Paused && !m.defersRestarts.Load() {
 		m.log.Info("restarting the server, to put its settings in force")
 		return false, m.stop(ctx)
 	}

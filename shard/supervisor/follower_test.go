@@ -105,6 +105,25 @@ func TestOnlyFollowerThatHasCaughtUpRestartsForSettings(t *testing.T) {
 	})
 }
 
+func TestFollowersWaitWhileRestartsAreDeferred(t *testing.T) {
+	withGroup(t, allKinds, func(g *group) {
+		wantStarts := func(want ...int) {
+			elapse(5 * time.Second)
+			g.world.do(func() {
+				starts := []int{g.b.starts, g.c.starts}
+				g.want(slices.Equal(starts, want), "got the starts %v, want %v", starts, want)
+			})
+		}
+		for _, m := range []*machine{g.b, g.c} {
+			m.agent.Load().DeferRestarts(true)
+			m.set(func() { m.server.needsRestart, m.starts = true, 0 })
+		}
+		wantStarts(0, 0)
+		g.b.agent.Load().DeferRestarts(false)
+		wantStarts(1, 0)
+	})
+}
+
 func TestPositionIsStoredWithinASecondOrWarnedAbout(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
 		repair := g.b.failLedger()

@@ -9,6 +9,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/pools"
@@ -29,6 +30,8 @@ type Storage struct {
 	machine     health.Machine
 	traffic     health.Traffic
 	meter       pools.Meter
+
+	defersRestarts atomic.Bool
 
 	mu     sync.Mutex
 	copies map[shard.ID]*managedCopy
@@ -89,6 +92,10 @@ func (s *Storage) Describe() shard.Description {
 
 // Supports implements shard.Capable.
 func (s *Storage) Supports(c shard.Capability) bool { return slices.Contains(s.opts.Capabilities, c) }
+
+// DeferRestarts implements agent.RestartDeferrer. While it is set, no follower restarts for its settings, because the
+// followers on all other nodes would restart at the same moment.
+func (s *Storage) DeferRestarts(deferred bool) { s.defersRestarts.Store(deferred) }
 
 // Fence implements shard.Storage. It starts the server if necessary, and waits until that has loaded its data.
 func (s *Storage) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (held shard.Held, _ error) {
