@@ -206,6 +206,9 @@ type Status struct {
 	// Accepted is the highest epoch that the copy has accepted. After the loss of all of Cairn's stores, it tells Cairn
 	// which copies are current, and which epochs have been used.
 	Accepted Epoch
+	// Lineage is the ID of the Lineage to which the copy has switched, or 0. Only a Replacer sets it. After that loss,
+	// it keeps Cairn from returning to the data that a restore or an upgrade has replaced.
+	Lineage uint64
 	// Span is Keys.Span, or that of the Part from which Cut has created the copy. Only a Splitter sets it.
 	Span Span
 	// Archive is set if the copy archives its log, or has a repository for backups (see Archiver). Cairn keeps the

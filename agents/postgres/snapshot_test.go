@@ -83,6 +83,50 @@ func TestRestoredClusterFindsNewestPrimary(t *testing.T) {
 	c.successor(primary).awaitValue(selectRows, "a,b,c,d")
 }
 
+// The snapshot is older than a major upgrade.
+func TestRestoredClusterFindsUpgradedDatabase(t *testing.T) {
+	needLaterVersion(t)
+	c := startCluster(t, func(m *machine) {
+		withOldVersion(m)
+		m.cluster.Secure = true
+	})
+	c.primary().exec("insert into t values ('a')")
+	c.awaitRows("a")
+	file, key := filepath.Join(t.TempDir(), "snapshot"), filepath.Join(t.TempDir(), "key")
+	recipient, err := rig.Output(exec.Command(c.Tool("cairn"), "snapshot", "keygen", key))
+	c.Must(err)
+	c.Cairn("snapshot", "save", file, "--recipient", strings.TrimSpace(recipient))
+	for _, m := range c.machines { // the rig finds the machine of an event by its node ID, which the restore changes
+		m.MayFailOver()
+	}
+	c.Cairn("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait")
+	c.healthy().exec("insert into t values ('b')")
+
+	for _, m := range c.machines {
+		m.Kill()
+	}
+	for _, m := range c.machines {
+		c.Must(os.RemoveAll(m.Path("cairn")))
+	}
+	first := c.machines[0]
+	restore := []string{"snapshot", "restore", file, "--identity", key, "--store", first.Path("cairn")}
+	_, err = rig.Output(exec.Command(c.Tool("cairn"), restore...))
+	c.Must(err)
+	first.start()
+	c.AwaitOutput("node ls", "active")
+	for _, m := range c.others(first) {
+		m.start()
+	}
+	c.Await("the rediscovery", func() error {
+		_, err := c.Try("shard-group", "rediscover", "pg", "--wait")
+		return err
+	})
+
+	c.healthy().exec("insert into t values ('c')")
+	c.awaitRows("a,b,c")
+	wantVersion(targetBinDir(), c.machines...)
+}
+
 // A placeholder may be replaced by a backup, so a group whose copies are not rediscovered yet must not become one.
 //
 //test:ci

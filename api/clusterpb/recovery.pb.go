@@ -184,7 +184,7 @@ func (x *RediscoverRequest) GetDryRun() bool {
 type RediscoverResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Shards        []*FoundShard          `protobuf:"bytes,1,rep,name=shards,proto3" json:"shards,omitempty"`       // ordered by key; empty if the call has completed an earlier one
-	Outdated      []*FoundCopy           `protobuf:"bytes,2,rep,name=outdated,proto3" json:"outdated,omitempty"`   // copies of shards that have been split or merged; they are set aside
+	Outdated      []*FoundCopy           `protobuf:"bytes,2,rep,name=outdated,proto3" json:"outdated,omitempty"`   // copies from before a split, a merge, a restore or an upgrade; they are set aside
 	Obstacles     []string               `protobuf:"bytes,3,rep,name=obstacles,proto3" json:"obstacles,omitempty"` // only in a dry run: why the request would be refused, and what to do
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -312,6 +312,7 @@ type FoundCopy struct {
 	Whole         bool                   `protobuf:"varint,5,opt,name=whole,proto3" json:"whole,omitempty"`
 	Position      *metapb.ShardPosition  `protobuf:"bytes,6,opt,name=position,proto3" json:"position,omitempty"`  // zero if the storage does not know it while its server is stopped
 	Accepted      uint64                 `protobuf:"varint,7,opt,name=accepted,proto3" json:"accepted,omitempty"` // see shard.Status.Accepted
+	Lineage       uint64                 `protobuf:"varint,8,opt,name=lineage,proto3" json:"lineage,omitempty"`   // see shard.Status.Lineage
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -391,6 +392,13 @@ func (x *FoundCopy) GetPosition() *metapb.ShardPosition {
 func (x *FoundCopy) GetAccepted() uint64 {
 	if x != nil {
 		return x.Accepted
+	}
+	return 0
+}
+
+func (x *FoundCopy) GetLineage() uint64 {
+	if x != nil {
+		return x.Lineage
 	}
 	return 0
 }
@@ -1167,7 +1175,7 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"FoundShard\x122\n" +
 	"\x05shard\x18\x01 \x01(\v2\x1c.cairn.meta.v1.RestoredShardR\x05shard\x124\n" +
 	"\x06copies\x18\x02 \x03(\v2\x1c.cairn.recovery.v1.FoundCopyR\x06copies\x12\x14\n" +
-	"\x05doubt\x18\x03 \x01(\tR\x05doubt\"\xce\x01\n" +
+	"\x05doubt\x18\x03 \x01(\tR\x05doubt\"\xe8\x01\n" +
 	"\tFoundCopy\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x14\n" +
@@ -1175,7 +1183,8 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\x03end\x18\x04 \x01(\fR\x03end\x12\x14\n" +
 	"\x05whole\x18\x05 \x01(\bR\x05whole\x128\n" +
 	"\bposition\x18\x06 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x1a\n" +
-	"\baccepted\x18\a \x01(\x04R\baccepted\";\n" +
+	"\baccepted\x18\a \x01(\x04R\baccepted\x12\x18\n" +
+	"\alineage\x18\b \x01(\x04R\alineage\";\n" +
 	"\rSurveyRequest\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x10\n" +
 	"\x03via\x18\x02 \x01(\tR\x03via\"?\n" +

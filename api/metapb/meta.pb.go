@@ -4354,6 +4354,7 @@ type RestoredShard struct {
 	History       uint64                 `protobuf:"varint,6,opt,name=history,proto3" json:"history,omitempty"`    // see ShardLeader
 	Upstream      string                 `protobuf:"bytes,7,opt,name=upstream,proto3" json:"upstream,omitempty"`   // see ShardSettings
 	Nodes         []uint64               `protobuf:"varint,8,rep,packed,name=nodes,proto3" json:"nodes,omitempty"` // only in a plan: the nodes of the first voters
+	Lineage       uint64                 `protobuf:"varint,9,opt,name=lineage,proto3" json:"lineage,omitempty"`    // only in a plan: the ID of the ShardLineage of their copies, or 0
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4442,6 +4443,13 @@ func (x *RestoredShard) GetNodes() []uint64 {
 		return x.Nodes
 	}
 	return nil
+}
+
+func (x *RestoredShard) GetLineage() uint64 {
+	if x != nil {
+		return x.Lineage
+	}
+	return 0
 }
 
 // ShardGroup is a set of shards of a database. Unless the group is partitioned, shard i is the range from key i to i + 1, as big-endian 32-bit numbers.
@@ -5613,7 +5621,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x06shards\x18\x03 \x03(\v2\x1c.cairn.meta.v1.RestoredShardR\x06shards\"?\n" +
 	"\rFormerMachine\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
-	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\xc7\x01\n" +
+	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\xe1\x01\n" +
 	"\rRestoredShard\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -5622,7 +5630,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\brecovery\x18\x05 \x01(\x04R\brecovery\x12\x18\n" +
 	"\ahistory\x18\x06 \x01(\x04R\ahistory\x12\x1a\n" +
 	"\bupstream\x18\a \x01(\tR\bupstream\x12\x14\n" +
-	"\x05nodes\x18\b \x03(\x04R\x05nodes\"\xae\x03\n" +
+	"\x05nodes\x18\b \x03(\x04R\x05nodes\x12\x18\n" +
+	"\alineage\x18\t \x01(\x04R\alineage\"\xae\x03\n" +
 	"\n" +
 	"ShardGroup\x12\x16\n" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\x12,\n" +

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -98,7 +99,13 @@ func (p printer) rediscovery(group string, plan *clusterpb.RediscoverResponse) e
 	for _, c := range plan.Outdated {
 		old := toView(c)
 		v.Outdated = append(v.Outdated, old)
-		rows = append(rows, []string{old.Shard, old.String(), "this shard has ended, and its copy is kept"})
+		note := "this shard has ended, and its copy is kept"
+		if slices.ContainsFunc(plan.Shards, func(s *clusterpb.FoundShard) bool {
+			return s.Shard.Id == c.Shard && s.Shard.Lineage != c.Lineage
+		}) {
+			note = "a restore or an upgrade has replaced this data, which is kept"
+		}
+		rows = append(rows, []string{old.Shard, old.String(), note})
 	}
 	return p.Rows(v, rows)
 }

@@ -156,7 +156,7 @@ func (r *replica) publish() {
 		return
 	}
 	status := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Span: r.span()}
-	status.Accepted = shard.Epoch(r.meta.Epoch)
+	status.Accepted, status.Lineage = shard.Epoch(r.meta.Epoch), r.meta.Lineage
 	r.report.Store(&report{status, r.assignment.Notify})
 }
 

@@ -156,7 +156,7 @@ func (d *DB) status(ids []shard.ID) (out []shard.Status) {
 	for r := range d.eachLocked(ids...) {
 		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Conditions: r.conditions()}
 		s.Divergence.SetAside, s.Usage.Needs = r.setAside, needs(s.Bytes)
-		s.Accepted = shard.Epoch(r.meta.Epoch)
+		s.Accepted, s.Lineage = shard.Epoch(r.meta.Epoch), r.meta.Lineage
 		s.Span, s.Guarantees = r.span(), r.guarantees()
 		for _, m := range r.assignment.Members {
 			if r.leader != nil && m.Replica != r.assignment.Replica {

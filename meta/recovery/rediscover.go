@@ -109,7 +109,9 @@ func Rediscover(f *RediscoveryFacts) (plan *clusterpb.RediscoverResponse, lastSh
 	}
 	recovery := r.nextRecovery()
 	var doubtful []*clusterpb.FoundShard
+	var replaced []*clusterpb.FoundCopy // chooseVoters must not take these for the ancestors of another shard
 	for _, s := range r.plan.Shards {
+		replaced = append(replaced, chooseLineage(s)...)
 		r.chooseVoters(s)
 		if !followsUpstream(s) {
 			s.Shard.Upstream, s.Shard.Recovery = "", recovery
@@ -121,6 +123,7 @@ func Rediscover(f *RediscoveryFacts) (plan *clusterpb.RediscoverResponse, lastSh
 			doubtful = append(doubtful, s)
 		}
 	}
+	r.plan.Outdated = append(r.plan.Outdated, replaced...)
 	if len(doubtful) > 0 && !f.Request.AcceptLoss {
 		r.refuse("%d of %d shards may lack acknowledged writes (%s/%d: %s): add the machines with the other copies, "+
 			"or continue without those writes with --accept-data-loss",
@@ -302,6 +305,21 @@ func followsUpstream(s *clusterpb.FoundShard) bool {
 	return s.Shard.Upstream != "" && !slices.ContainsFunc(s.Copies, func(c *clusterpb.FoundCopy) bool {
 		return c.Accepted > leadership.CurrentEpoch(d)
 	})
+}
+
+// chooseLineage gives a shard the newest lineage that has a whole copy. It removes the whole copies of other lineages,
+// and returns them. Positions cannot decide that, because restored data is often behind the data that it has replaced.
+// But each epoch belongs to one lineage, and a copy accepts the first epoch of a lineage when it switches.
+func chooseLineage(s *clusterpb.FoundShard) (replaced []*clusterpb.FoundCopy) {
+	whole := wholeCopies(s.Copies)
+	if len(whole) == 0 {
+		return nil
+	}
+	newest := slices.MaxFunc(whole, func(a, b *clusterpb.FoundCopy) int { return cmp.Compare(a.Accepted, b.Accepted) })
+	s.Shard.Lineage = newest.Lineage
+	replaced = slices.DeleteFunc(whole, func(c *clusterpb.FoundCopy) bool { return c.Lineage == newest.Lineage })
+	s.Copies = slices.DeleteFunc(s.Copies, func(c *clusterpb.FoundCopy) bool { return slices.Contains(replaced, c) })
+	return replaced
 }
 
 // chooseVoters gives a shard the nodes with its whole copies. If there are none, it takes those with outdated copies of

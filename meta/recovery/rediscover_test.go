@@ -189,3 +189,24 @@ func TestRediscoveryCoversAllKeysWithNewestShards(t *testing.T) {
 		}
 	})
 }
+
+// n1 has missed the switch to restored data, so it has the highest position.
+func TestRediscoveryIgnoresFormerLineage(t *testing.T) {
+	f := restoredGroup(0)
+	f.Group.ShardGroup.Shards, f.Request.AcceptLoss = 2, true
+	f.Copies = wholeAt(7, 8, 8)
+	f.Copies[0].Position = &metapb.ShardPosition{Epoch: 7, Offset: 900}
+	for _, c := range f.Copies[1:] {
+		c.Lineage, c.Position = 5, &metapb.ShardPosition{Epoch: 2, Offset: 10}
+	}
+	plan, _ := Rediscover(f)
+	if s := plan.Shards[0]; !slices.Equal(s.Shard.Nodes, []uint64{2, 3}) || s.Shard.Lineage != 5 || s.Doubt != "" {
+		t.Errorf("got %v, want n2 and n3 with lineage 5, and no doubt", s)
+	}
+	if len(plan.Outdated) != 1 || plan.Outdated[0].NodeId != 1 {
+		t.Errorf("got the outdated copies %v, want that of n1", plan.Outdated)
+	}
+	if other := plan.Shards[1]; len(other.Shard.Nodes) > 0 {
+		t.Errorf("got %v, want no nodes for a shard without copies", other)
+	}
+}

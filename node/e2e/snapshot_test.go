@@ -222,6 +222,63 @@ func TestRestoredClusterFindsOnlyCopyInSync(t *testing.T) {
 	c.eventually(2*time.Minute, func() error { return c.output("exit 0", "status --check") })
 }
 
+// The stores are lost between the switch to a backup and its first leader. db1 has missed that switch, so its copy has
+// the highest position. The first snapshot is older than the restore, and the second is newer.
+func TestReplacedDataDoesNotLeadAfterRediscovery(t *testing.T) {
+	c := startPartitioned(t, 3, "--shards 1")
+	saved, replacedKey := c.saveCluster(), c.acked[0]
+	backup := filepath.Join(t.TempDir(), "backup.json")
+	restore := "shard restore orders/0 --latest --option file=" + strings.Repeat("../", 16) + backup
+	wantBackup := func(want string) {
+		t.Helper()
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+		defer cancel()
+		got, _, err := c.kv.Get(ctx, "backup")
+		mustDo(t, err)
+		if _, found, err := c.kv.Get(ctx, replacedKey); found || err != nil || string(got) != want {
+			t.Fatalf("got backup %q, want %q; the replaced data is served: %t, error %v", got, want, found, err)
+		}
+		c.acked = []string{"backup"}
+	}
+	c.awaitOutput("exit 0", "shard transfer orders/0 --to db2")
+	c.procs[0].kill()
+	c.awaitOutput("db1.*suspect", "node ls")
+	for _, s := range c.storages[1:] {
+		s.fault.Store(&storageFault{method: "Fence", before: refuseCall})
+	}
+	mustDo(t, os.WriteFile(backup, []byte(`{"backup": "1"}`), 0o600))
+	c.must(restore)
+	for _, s := range c.storages[1:] {
+		c.eventually(2*time.Minute, func() error {
+			if copies, err := s.Status(t.Context()); err != nil || copies[0].Lineage == 0 {
+				return fmt.Errorf("got %+v and the error %v, want a copy that has switched", copies, err)
+			}
+			return nil
+		})
+	}
+
+	c.loseStores(saved, c.procs[0])
+	for _, s := range c.storages {
+		s.fault.Store(nil)
+	}
+	c.startAgain(c.procs...)
+	c.awaitOutput("exit 0", "shard-group rediscover orders --wait")
+	wantBackup("1")
+	c.awaitOutput("exit 0", "shard transfer orders/0 --to db1")
+	wantBackup("1")
+	c.wantOutput("db1 +orders/", "shard kept ls")
+	c.wantAllKeys()
+
+	c.loseStores(c.saveCluster(), c.procs[0])
+	c.startAgain(c.procs...)
+	c.awaitOutput(`orders/0( +db\d \(epoch \d+\),?){3}`, "shard-group rediscover orders --dry-run")
+	c.must("shard-group rediscover orders --wait")
+	c.wantAllKeys()
+	mustDo(t, os.WriteFile(backup, []byte(`{"backup": "2"}`), 0o600))
+	c.must(restore + " --wait")
+	wantBackup("2")
+}
+
 func TestTokensOfOwnersGrowAcrossRestores(t *testing.T) {
 	s := newService(t, 3, 3, 4, "")
 	s.start(s.procs...)

@@ -141,6 +141,7 @@ func (s *Shards) ListUnclaimed(
 			Whole:    st.Held.Whole,
 			Position: positionOf(st.Held.Position).Proto(),
 			Accepted: uint64(st.Accepted),
+			Lineage:  st.Lineage,
 		})
 	}
 	return resp, nil

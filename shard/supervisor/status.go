@@ -35,6 +35,7 @@ func (m *managedCopy) status() shard.Status {
 		ID:         m.id,
 		Held:       held,
 		Accepted:   v.ledger.Epoch,
+		Lineage:    v.ledger.Lineage,
 		Bytes:      v.seen.Bytes,
 		Followers:  v.followers,
 		Conditions: m.conditions(v),

@@ -85,6 +85,9 @@ func rediscoveredShard(d *metapb.RangeDescriptor, plan *metapb.Rediscovery, i in
 	if s.Upstream == "" {
 		d.Shard.Rediscovery = &metapb.ShardRediscovery{History: s.History}
 	}
+	if s.Lineage != 0 { // so that later copies get it too; all epochs of this descriptor belong to it
+		d.Shard.Lineage = &metapb.ShardLineage{Id: s.Lineage}
+	}
 	if d.Shard.Dataless { // the tokens also exceed those of an earlier restore of the same snapshot
 		d.Shard.EpochBase = leadership.EpochBase(plan.UnixMicros)
 	}

@@ -93,7 +93,7 @@ func (in *Instance) Status() shard.Status {
 	s, o := in.State(), in.Observed()
 	st := o.Status
 	st.ID = in.id
-	st.Accepted = s.Epoch
+	st.Accepted, st.Lineage = s.Epoch, s.Lineage
 	st.Divergence.Reconciled = in.Data().Reconciled()
 	st.Upstream.ShutDown = o.ShutDownAt != 0 && o.ShutDownAt == st.Held.Position.Offset
 	st.FollowersOutdated = len(st.Followers) > 0 && time.Since(o.HealthyAt) > StuckAfter
