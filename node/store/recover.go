@@ -227,7 +227,7 @@ func outdatedPlan(step *clusterpb.Step) error {
 	return &base.Refused{
 		For:     base.RefusedChanged,
 		Reason:  base.RangeID(step.Descriptor_.RangeId).String() + " has changed since the plan was made",
-		Instead: "apply this plan on no further node, and make a new plan",
+		Instead: "apply this plan on no further node, start this node again, and make a new plan",
 	}
 }
 
