@@ -51,6 +51,8 @@ type Config struct {
 	BootstrapExpect int
 	// ReplaceLost joins as a new node, and retires the node that had this address before, whose store is lost.
 	ReplaceLost bool
+	// LostNode is the name or ID of the only node that ReplaceLost may retire. If it is empty, any node may be.
+	LostNode string
 	// Security decides whether the node uses TLS, and with which certificates.
 	Security authn.Options
 	// Locality is the node's location, outermost tier first.
@@ -148,6 +150,9 @@ func (c *Config) Validate() error {
 		if err := membership.CheckName(c.Name); err != nil {
 			errs = append(errs, base.Settings{"name"}.Errorf("{name}: %w", err))
 		}
+	}
+	if c.LostNode != "" && !c.ReplaceLost {
+		errs = append(errs, base.Settings{"lost-node"}.Errorf("{lost-node} needs {replace-lost}"))
 	}
 	errs = append(errs, membership.CheckSources(c.Join, c.BootstrapExpect)...)
 	for _, err := range []error{c.Security.Validate(), c.Tracing.Validate()} {

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"path/filepath"
 
 	"google.golang.org/grpc"
@@ -167,6 +168,7 @@ func (n *Node) addServingParts(m *member) (err error) {
 		OnServing:  n.recordServing(m.events),
 		OnFinal:    n.fail,
 		Drain:      n.drainClients,
+		CheckLost:  func(ctx context.Context, id base.NodeID) error { return m.ops.CheckLost(ctx, id) },
 		Database:   m.shards,
 		Events:     m.events,
 		Dial:       n.dialMembers(),

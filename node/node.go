@@ -188,6 +188,7 @@ func (n *Node) open(ctx context.Context) (err error) {
 		Addresses:     n.cfg.Join,
 		Expect:        n.cfg.BootstrapExpect,
 		ReplaceLost:   n.cfg.ReplaceLost || n.cfg.isDisposable() && n.disk.Node() == 0,
+		LostNode:      n.cfg.LostNode,
 		OnMemberFound: n.onNodeFound,
 		Dial:          n.dialMembers(),
 		Logger:        n.cfg.Logger,

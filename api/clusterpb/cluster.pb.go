@@ -3268,7 +3268,8 @@ type JoinRequest struct {
 	Node  *metapb.NodeRecord     `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"` // without node_id
 	// Set if the previous store at this address is lost. The node joins as a new one, and the old node's record becomes NODE_STATE_REPLACED.
 	ReplaceLost   bool            `protobuf:"varint,2,opt,name=replace_lost,json=replaceLost,proto3" json:"replace_lost,omitempty"`
-	Lineage       *metapb.Lineage `protobuf:"bytes,3,opt,name=lineage,proto3" json:"lineage,omitempty"` // of the node's store
+	LostNode      string          `protobuf:"bytes,4,opt,name=lost_node,json=lostNode,proto3" json:"lost_node,omitempty"` // if set, the name or ID of the only node that replace_lost may retire
+	Lineage       *metapb.Lineage `protobuf:"bytes,3,opt,name=lineage,proto3" json:"lineage,omitempty"`                   // of the node's store
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3315,6 +3316,13 @@ func (x *JoinRequest) GetReplaceLost() bool {
 		return x.ReplaceLost
 	}
 	return false
+}
+
+func (x *JoinRequest) GetLostNode() string {
+	if x != nil {
+		return x.LostNode
+	}
+	return ""
 }
 
 func (x *JoinRequest) GetLineage() *metapb.Lineage {
@@ -5402,10 +5410,11 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\fInitResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x12\x17\n" +
-	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"\x91\x01\n" +
+	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"\xae\x01\n" +
 	"\vJoinRequest\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12!\n" +
-	"\freplace_lost\x18\x02 \x01(\bR\vreplaceLost\x120\n" +
+	"\freplace_lost\x18\x02 \x01(\bR\vreplaceLost\x12\x1b\n" +
+	"\tlost_node\x18\x04 \x01(\tR\blostNode\x120\n" +
 	"\alineage\x18\x03 \x01(\v2\x16.cairn.meta.v1.LineageR\alineage\"\xea\x01\n" +
 	"\fJoinResponse\x12\x1d\n" +
 	"\n" +

@@ -48,7 +48,8 @@ observer, which follows but never takes over. With the third machine, the databa
 
 With --replace-lost, the machine takes the place of a lost one that had its address. If the lost machine had another
 address, name it, as in --replace-lost=db3. The lost machine can never return with its store, and its copies are made
-again from the others. The other machines must have a quorum.`,
+again from the others. The other machines must have a quorum. The command refuses to retire a machine that has the only
+copy of a shard that is in sync, or another machine than the one that you have named.`,
 		Example: `  CAIRN_TOKEN=… cairn join 10.0.0.1:7400
   CAIRN_TOKEN=… cairn join 10.0.0.1:7400 postgres --backup s3://bucket/shop --virtual-ip 10.0.0.100
   CAIRN_TOKEN=… cairn join 10.0.0.1:7400 valkey --set bin_dir=/opt/valkey/bin
@@ -58,7 +59,7 @@ again from the others. The other machines must have a quorum.`,
 	}
 	flags := addMachineFlags(c)
 	lost := c.Flags().String("replace-lost", "",
-		"retire the lost machine that had this address; as --replace-lost=`NAME`, also a lost one at another address")
+		"retire the lost machine that had this address; as --replace-lost=`NAME`, that machine, at any address")
 	c.Flags().Lookup("replace-lost").NoOptDefVal = lostAtThisAddress
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if err := membership.CheckAddress(args[0]); err != nil {
@@ -93,6 +94,9 @@ func (in *installer) join(ctx context.Context, lost string) error {
 		in.machine.Token = ""
 	} else {
 		in.machine.ReplaceLost = lost != ""
+		if lost != lostAtThisAddress {
+			in.machine.LostNode = lost
+		}
 	}
 	err := in.start(ctx)
 	if in.conn != nil {

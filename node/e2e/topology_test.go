@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"fmt"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -105,6 +106,31 @@ func TestOperatorCannotStopLastCopyInSync(t *testing.T) {
 	c.wantOutput("exit 0", "policy set --keyspace orders min_copies=1") // as cairn status advises
 	c.awaitMetric(leader, "single_copy_shards", 1)
 	c.shardKV("put", "greeting", "hello")
+}
+
+// The store of the leader is only not mounted, or is lost with writes that the standby lacks.
+func TestReplaceLostKeepsLastCopyInSync(t *testing.T) {
+	t.Parallel()
+	c := startTopology(t, "db1 zone=a", "db2 zone=b", "w1 zone=c")
+	leader, standby := c.procs[0], c.procs[1]
+	c.wantOutput("exit 0", "policy set balance=off")
+	c.wantOutput("exit 0", "shard-group create orders --shards 1 witnesses=1 --wait")
+	c.awaitOutput("exit 0", "shard transfer orders/0 --to db1")
+	standby.kill()
+	c.awaitOutput("PROBLEM: only one copy is in sync for 1 of 1 shards", "status")
+	leader.kill()
+	standby.start()
+	c.awaitOutput("db1 has the only copy of orders/0 that is in sync", "node rm db1 --dry-run")
+
+	mustDo(t, os.RemoveAll(leader.store))
+	leader.args = append(leader.args, "--replace-lost")
+	wantStartFails(t, leader, "has the only copy of", "cairn shard recover")
+
+	c.awaitOutput("exit 0", "shard recover orders/0 --accept-data-loss")
+	c.awaitOutput(`orders/0 +led +db2`, "shard ls orders")
+	leader.start()
+	c.awaitOutput("replaced", "node ls")
+	c.awaitOutput("No problems found", "status")
 }
 
 func TestRolloutsWithWitnessUnderLoad(t *testing.T) {

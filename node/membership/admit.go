@@ -26,6 +26,7 @@ type newcomer struct {
 	node        *metapb.NodeRecord
 	lineage     *metapb.Lineage // the starts of its store; only their count if the node has sent no lineage
 	replaceLost bool
+	lostNode    string      // see JoinConfig.LostNode
 	member      base.NodeID // the member that decides
 	cluster     uint64      // the cluster of that member
 
@@ -292,6 +293,10 @@ func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRe
 			"this node with {replace-lost}, which joins it as a new node and retires %[1]s; otherwise start it "+
 			"with its store directory, or with another {advertise}",
 			base.NodeID(holder.record.NodeId), address, holder.record.StoreUuid)
+	case n.lostNode != "" && !isCalled(holder.record, n.lostNode):
+		name := cmp.Or(holder.record.Name, base.NodeID(holder.record.NodeId).String())
+		return nil, Refusef("address %s belongs to %s, and not to %s: use another address, or, if %[2]s is lost too, "+
+			"first remove it with cairn node rm", address, name, n.lostNode)
 	}
 	why := fmt.Sprintf("declared lost with --replace-lost; another store has taken over its address %s", address)
 	former, err = liveness.Apply(holder.record, liveness.Replaced, why, n.unixMicros)
@@ -299,4 +304,10 @@ func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRe
 		return nil, Refusef("%v", err)
 	}
 	return former, nil
+}
+
+// isCalled reports whether a text is the name of a node, or its ID, as in "n3" or "3".
+func isCalled(n *metapb.NodeRecord, text string) bool {
+	id := base.NodeID(n.NodeId).String()
+	return text == n.Name || text == id || "n"+text == id
 }

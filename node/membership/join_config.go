@@ -45,6 +45,8 @@ type JoinConfig struct {
 	ListenTime time.Duration
 	// ReplaceLost confirms that the store that had this node's address is permanently lost. Its record is retired.
 	ReplaceLost bool
+	// LostNode is the name or ID of the only node that ReplaceLost may retire. If it is empty, any node may be.
+	LostNode string
 	// OnMemberFound is called for each other node of this cluster that answers at an address. It may be nil.
 	OnMemberFound func(*clusterpb.IdentityResponse)
 

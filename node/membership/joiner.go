@@ -205,8 +205,12 @@ func (j *Joiner) callJoin(ctx context.Context, m *peer) (*clusterpb.JoinResponse
 		return nil, err
 	}
 	defer func() { _ = conn.Close() }()
-	resp, err := clusterpb.NewClusterClient(conn).Join(ctx,
-		&clusterpb.JoinRequest{Node: j.self(), Lineage: j.cfg.Lineage, ReplaceLost: j.cfg.ReplaceLost})
+	resp, err := clusterpb.NewClusterClient(conn).Join(ctx, &clusterpb.JoinRequest{
+		Node:        j.self(),
+		Lineage:     j.cfg.Lineage,
+		ReplaceLost: j.cfg.ReplaceLost,
+		LostNode:    j.cfg.LostNode,
+	})
 	if err != nil {
 		return nil, fromWire(err)
 	}

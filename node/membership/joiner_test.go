@@ -274,7 +274,12 @@ func TestReplaceLostStore(t *testing.T) {
 	wantRefused(t, lost.wait().err, "--replace-lost")
 	lost.stop()
 
-	lost.cfg.ReplaceLost = true
+	lost.cfg.ReplaceLost, lost.cfg.LostNode = true, "n2"
+	lost.start()
+	wantRefused(t, lost.wait().err, "belongs to n3, and not to n2")
+	lost.stop()
+
+	lost.cfg.LostNode = "n3"
 	lost.start()
 	if id := lost.mustEnter(); id.NodeId != 4 {
 		t.Errorf("joined as node %d, want 4", id.NodeId)

@@ -39,9 +39,11 @@ type Config struct {
 	OnServing func(bool)
 	OnFinal   func(error)
 	// Drain returns when the clients of this node have finished their requests. It may be nil.
-	Drain    func(context.Context)
-	Database Database
-	Events   *events.Log // nil: events are discarded
+	Drain func(context.Context)
+	// CheckLost returns a *base.Refused if a new node must not retire a lost one.
+	CheckLost func(context.Context, base.NodeID) error
+	Database  Database
+	Events    *events.Log // nil: events are discarded
 	// Dial connects to members, and DialJoiner also to nodes that ask to join.
 	Dial, DialJoiner Dialer
 	Logger           *slog.Logger
@@ -130,7 +132,7 @@ func New(
 	var err error
 	m.registrar, err = NewRegistrar(RegistrarConfig{
 		Cluster: rt, Identity: d.Identity, Version: cfg.Version, Dial: cfg.DialJoiner,
-		UnixMicros: cfg.Clock.UnixMicros, Logger: cfg.Logger,
+		CheckLost: cfg.CheckLost, UnixMicros: cfg.Clock.UnixMicros, Logger: cfg.Logger,
 	})
 	if err != nil {
 		return nil, err

@@ -28,7 +28,9 @@ type RegistrarCluster interface {
 type RegistrarConfig struct {
 	Cluster RegistrarCluster
 	// Identity returns this node's identity; cluster_id is 0 until it is a member.
-	Identity     func() *metapb.StoreIdentity
+	Identity func() *metapb.StoreIdentity
+	// CheckLost returns a *base.Refused if a node must not be retired. It may be nil.
+	CheckLost    func(context.Context, base.NodeID) error
 	Version      string
 	Dial         Dialer
 	ProbeTimeout time.Duration
@@ -88,15 +90,16 @@ func (r *Registrar) Join(ctx context.Context, req *clusterpb.JoinRequest) (*clus
 		return nil, err
 	}
 	n := newNewcomer(req.Node, req.Lineage, own, r.cfg.UnixMicros())
-	n.replaceLost = req.ReplaceLost
+	n.replaceLost, n.lostNode = req.ReplaceLost, req.LostNode
 	n.answer, n.probeErr = r.probe(ctx, req.Node.Address)
 	var id uint64
 	nodes, err := r.update(ctx, req.Node, func(t *nodeTable) (*change, error) {
 		c, err := admit(t, n)
-		if c != nil {
-			id = c.record.NodeId
+		if err != nil {
+			return nil, err
 		}
-		return c, err
+		id = c.record.NodeId
+		return c, r.checkRetirement(ctx, c)
 	})
 	if err != nil {
 		return nil, err
@@ -143,6 +146,18 @@ func (r *Registrar) Announce(ctx context.Context, req *clusterpb.AnnounceRequest
 		return nil, err
 	}
 	return &clusterpb.AnnounceResponse{Nodes: nodes, Root: root}, nil
+}
+
+// checkRetirement refuses a change that retires a node which the cluster still needs.
+func (r *Registrar) checkRetirement(ctx context.Context, c *change) error {
+	if c.former == nil || mayReturn(c.former) || r.cfg.CheckLost == nil {
+		return nil
+	}
+	err := r.cfg.CheckLost(ctx, base.NodeID(c.former.NodeId))
+	if refusal, ok := errors.AsType[*base.Refused](err); ok {
+		return Refusef("cannot retire the node that had this address: %v", refusal)
+	}
+	return err
 }
 
 func (r *Registrar) checkNode(n *metapb.NodeRecord) error {

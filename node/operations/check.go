@@ -185,12 +185,11 @@ func (c *cluster) checkRemove(n *metapb.NodeRecord, force bool) error {
 			fmt.Sprintf("decommission it with cairn node decommission %s, or stop it and remove it when it is suspect",
 				name))
 	}
+	if err := c.checkNotLastInSync(name); err != nil && !force {
+		return err
+	}
 	for i := range c.ranges {
 		r := &c.ranges[i]
-		if r.isLastInSync(n.NodeId) && !force {
-			return refuse(fmt.Sprintf("%s has the only copy of %s that is in sync", name, base.RangeID(r.RangeId)),
-				fmt.Sprintf("restart %s with its data. If that is gone for good, see cairn shard recover --help", name))
-		}
 		replica := desc.ReplicaOn(r.RangeDescriptor, name)
 		holds := replica != nil && replica.Kind != desc.Observer
 		if holds && r.lacksQuorum() {
@@ -202,6 +201,17 @@ func (c *cluster) checkRemove(n *metapb.NodeRecord, force bool) error {
 			return refuse(fmt.Sprintf("%s of %s would have no quorum without %s",
 				base.RangeID(r.RangeId), c.keyspaceName(base.KeyspaceID(r.KeyspaceId)), name),
 				fmt.Sprintf("restart the range's other nodes first, or run cairn node decommission %s", name))
+		}
+	}
+	return nil
+}
+
+// checkNotLastInSync requires that no shard has its only copy in sync on a node.
+func (c *cluster) checkNotLastInSync(node base.NodeID) error {
+	for i := range c.ranges {
+		if r := &c.ranges[i]; r.isLastInSync(uint64(node)) {
+			return refuse(fmt.Sprintf("%s has the only copy of %s that is in sync", node, base.RangeID(r.RangeId)),
+				fmt.Sprintf("restart %s with its data. If that is gone for good, see cairn shard recover --help", node))
 		}
 	}
 	return nil

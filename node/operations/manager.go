@@ -128,6 +128,17 @@ func (m *Manager) Change(
 	return operation.WithoutDeclaration(op), err
 }
 
+// CheckLost returns a *base.Refused if a node that is said to be lost has the only copy of a shard that is in sync.
+func (m *Manager) CheckLost(ctx context.Context, node base.NodeID) error {
+	return m.ledger.transact(ctx, func(r *records, _ *sysrecords.Txn) (bool, error) {
+		state, err := m.surveyor.sample(ctx, r)
+		if err != nil {
+			return false, err
+		}
+		return false, state.checkNotLastInSync(node)
+	})
+}
+
 // ChangeNode changes a node's record on behalf of an operator. If the change undoes a drain or decommission, the node
 // is removed from that operation, which is cancelled if it has no other node.
 func (m *Manager) ChangeNode(

@@ -42,9 +42,11 @@ var writtenKeys = map[string]string{
 	"restore_from": "--restore-from",
 }
 
-// replaceLostLine is in NodeFile while the node may retire a lost one. If it stayed, the node could retire itself after
-// a start at which its disk was not mounted.
-const replaceLostLine = "replace-lost: true # cairn join removes this line\n"
+// temporaryComment ends the lines that are in NodeFile while the node may retire a lost one. If they stayed, the node
+// could retire itself after a start at which its disk was not mounted.
+const temporaryComment = " # cairn join removes this line\n"
+
+var temporaryLines = regexp.MustCompile(`(?m)^.*` + temporaryComment)
 
 // joinKey matches the key join as this package writes it, with one address, and the character after it.
 var joinKey = regexp.MustCompile(`(?m)^join:\n  - \S+\n(\S|\z)`)
@@ -84,7 +86,7 @@ func (m *Machine) nodeFile() (string, error) {
 	if err != nil {
 		return "", err
 	}
-	text = strings.ReplaceAll(text, replaceLostLine, "")
+	text = temporaryLines.ReplaceAllString(text, "")
 	if m.Join != "" { // an earlier command may have come from another member
 		key, err := withEntries("", []entry{{"join", []string{m.Join}}})
 		if err != nil {
@@ -99,7 +101,10 @@ func (m *Machine) nodeFile() (string, error) {
 		text += joinComment + m.JoinCommand() + "\n"
 	}
 	if m.ReplaceLost {
-		text = strings.TrimSuffix(text, "\n") + "\n" + replaceLostLine
+		text = strings.TrimSuffix(text, "\n") + "\nreplace-lost: true" + temporaryComment
+	}
+	if m.ReplaceLost && m.LostNode != "" {
+		text += "lost-node: " + strconv.Quote(m.LostNode) + temporaryComment
 	}
 	return text, nil
 }
@@ -243,10 +248,10 @@ func (m *Machine) WriteFiles(ctx context.Context) (changed []string, _ error) {
 func (m *Machine) EndReplaceLost(ctx context.Context, hasJoined bool) error {
 	m.ReplaceLost = false
 	text, err := readIfExists(NodeFile)
-	if !strings.Contains(text, replaceLostLine) {
+	if !temporaryLines.MatchString(text) {
 		return err
 	}
-	_, err = WriteFile(NodeFile, strings.ReplaceAll(text, replaceLostLine, ""), 0o644)
+	_, err = WriteFile(NodeFile, temporaryLines.ReplaceAllString(text, ""), 0o644)
 	if hasJoined {
 		return err
 	}

@@ -43,6 +43,8 @@ type Machine struct {
 	Token   string     // for Join
 	// ReplaceLost lets the node retire a lost one that had its address, until EndReplaceLost is called.
 	ReplaceLost bool
+	// LostNode is the only node that ReplaceLost may retire, or "".
+	LostNode string
 
 	// Agent is nil if the machine runs no database. The other fields are optional, and go into the agent's file.
 	Agent       *installed.Agent

@@ -83,6 +83,7 @@ func (f *startFlags) config(e cli.Env) (node.Config, error) {
 		Join:                  f.join,
 		BootstrapExpect:       f.expect,
 		ReplaceLost:           f.replaceLost,
+		LostNode:              f.lostNode,
 		ListenKeyspace:        f.listenKeyspace,
 		QuotaBytes:            max(f.quota, 0),
 		WatchProgressInterval: f.watchProgress,
