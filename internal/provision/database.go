@@ -232,12 +232,14 @@ func (p *Provisioner) mark(ctx context.Context, group string, restore uint64) er
 	return err
 }
 
-// placeholderOf returns the declaration without the database's objects, its users, and its schedules of backups.
+// placeholderOf returns the declaration without the database's objects, its users, and the schedules of backups and
+// snapshots. The first snapshot is saved at once, and would bring the mark back for a database that is in use.
 func placeholderOf(db Database, isNew bool) *declaration.File {
 	withoutSchedules := func(p declaration.Policy) declaration.Policy {
 		p = maps.Clone(p)
 		delete(p, "full_backups")
 		delete(p, "incremental_backups")
+		delete(p, "snapshots")
 		return p
 	}
 	file := *db.File
