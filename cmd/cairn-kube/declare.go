@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
 	"github.com/cairndb/cairn/internal/provision"
+	"github.com/cairndb/cairn/internal/provision/declaration"
 )
 
 // declare applies the declaration once for each change of it, in the background. Like cairn apply, it does not undo
@@ -58,9 +59,14 @@ func (m *manager) whyNotDeclare(ctx context.Context, s *snapshot, w *wanted) str
 	if err != nil {
 		return err.Error()
 	}
-	copies := decide.Copies{Present: int(policy.GetReplicas())}
-	copies.Wanted, _ = strconv.Atoi(group.Policy["replicas"]) // any other value waits for nothing
+	copies := decide.Copies{Present: int(policy.GetReplicas()), Wanted: declaredCopies(group)}
 	return decide.WhyNotDeclare(m.db.Group, copies, s.pods, s.nodes)
+}
+
+// declaredCopies returns the policy replicas of a group, or 0 if that is not a number.
+func declaredCopies(group *declaration.Group) int {
+	copies, _ := strconv.Atoi(group.Policy["replicas"])
+	return copies
 }
 
 func (m *manager) stopDeclaring() {
@@ -78,12 +84,14 @@ type provisioning struct {
 	running sync.WaitGroup
 	outcome atomic.Pointer[decide.Outcome]
 
+	isRecovering bool // the standbys of a rediscovered group may still be cloning, so the primary may accept no writes
+
 	isCreated atomic.Bool // see decide.State.Provisioned
 	isApplied atomic.Bool // only the first backup may be left
 }
 
 func (m *manager) startProvisioning(s *snapshot, w *wanted) *provisioning {
-	p := &provisioning{wanted: w}
+	p := &provisioning{wanted: w, isRecovering: s.state.Rediscovery != "" && s.state.Applied == ""}
 	p.report("applying the declaration")
 	provisioner := provision.New(provision.Config{
 		Conn:   m.node.conn,
@@ -129,6 +137,11 @@ func (p *provisioning) attempt(ctx context.Context, provisioner *provision.Provi
 	if !db.exists() {
 		_, err := provisioner.Apply(ctx, file, provision.ApplyOptions{MayWeaken: p.AcceptWeakerPromise})
 		return err
+	}
+	if p.isRecovering {
+		if err := provisioner.AwaitComplete(ctx, db.Group); err != nil {
+			return err
+		}
 	}
 	secrets := map[string]string{}
 	for name := range p.secrets {

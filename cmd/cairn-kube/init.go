@@ -10,7 +10,9 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -28,14 +30,17 @@ const (
 	memberFile = storeDir + "/kubernetes.yaml"
 	// walMarker is a file on the volumes of both the data and the WAL, which tells a new WAL volume from the old one.
 	walMarker = ".has-wal-volume"
+	// nodePort is the port of each node, as in the chart.
+	nodePort = "7400"
 )
 
 // nodeSettings are the settings of cairn start that the chart cannot know.
 type nodeSettings struct {
-	Locality        string `yaml:"locality,omitempty"`
-	Token           string `yaml:"token,omitempty"`
-	BootstrapExpect int    `yaml:"bootstrap-expect,omitempty"`
-	ReplaceLost     bool   `yaml:"replace-lost,omitempty"`
+	Locality        string   `yaml:"locality,omitempty"`
+	Join            []string `yaml:"join,omitempty"`
+	Token           string   `yaml:"token,omitempty"`
+	BootstrapExpect int      `yaml:"bootstrap-expect,omitempty"`
+	ReplaceLost     bool     `yaml:"replace-lost,omitempty"`
 }
 
 // podInit is one run of the init container.
@@ -49,14 +54,21 @@ type podInit struct {
 	backupCA string
 	hasWAL   bool
 
-	began     time.Time
-	requested bool
-	settings  nodeSettings
+	began    time.Time
+	reported volumeReport
+	restored map[decide.Recovery]string // the IDs of the clusters that this run has created
+	settings nodeSettings
+}
+
+// volumeReport is what a pod that is not a member says in its annotations.
+type volumeReport struct {
+	request  decide.Request
+	snapshot string // see decide.Pod
 }
 
 func newInit() *cobra.Command {
 	c := &cobra.Command{Use: "init", Short: "Prepare the volumes and the settings of a pod"}
-	p := &podInit{began: time.Now()}
+	p := &podInit{began: time.Now(), restored: map[decide.Recovery]string{}}
 	c.Flags().StringVar(&p.machine, "zone-of", "", "give the node the zone of the Kubernetes node `NAME`")
 	c.Flags().StringVar(&p.host, "host", "", "the DNS `NAME` of this pod")
 	c.Flags().Int64Var(&p.memory, "memory", 0, "size the database for a container with this many `BYTES`")
@@ -71,6 +83,9 @@ func newInit() *cobra.Command {
 }
 
 func (p *podInit) run(ctx context.Context) error {
+	for ordinal := range decide.MaxFounders {
+		p.joinThrough(p.podName(ordinal))
+	}
 	if err := poll(ctx, refreshInterval, p.readZone); err != nil {
 		return err
 	}
@@ -80,10 +95,21 @@ func (p *podInit) run(ctx context.Context) error {
 	if err := writeYAML(nodeFile, p.settings); err != nil || !p.db.exists() {
 		return err
 	}
+	if err := os.MkdirAll(snapshotDir, 0o700); err != nil { // the kubelet would create it for root
+		slog.Warn("the node may be unable to save snapshots", "error", err)
+	}
 	if err := p.checkWALVolume(); err != nil {
 		return err
 	}
 	return p.writeAgentFile()
+}
+
+// joinThrough adds a pod to those that the node asks for the cluster.
+func (p *podInit) joinThrough(pod string) {
+	address := net.JoinHostPort(pod+strings.TrimPrefix(p.host, p.pod), nodePort)
+	if pod != "" && !slices.Contains(p.settings.Join, address) {
+		p.settings.Join = append(p.settings.Join, address)
+	}
 }
 
 func (p *podInit) readZone(ctx context.Context) error {
@@ -99,9 +125,14 @@ func (p *podInit) readZone(ctx context.Context) error {
 
 // prepareNode chooses the settings with which the node becomes a member. It fails while the pod has to wait.
 func (p *podInit) prepareNode(ctx context.Context) error {
-	start, member, state, err := p.howToStart(ctx)
-	if err != nil || start == decide.Resume {
+	if err := p.recoverStore(ctx); err != nil {
 		return err
+	}
+	start, member, state, err := p.howToStart(ctx)
+	if err != nil {
+		return err
+	} else if start == decide.Resume { // an earlier attempt, or an earlier container, may have found no store
+		return p.report(ctx, volumeReport{request: decide.Joining})
 	}
 	tokens, err := p.secrets.get(ctx, p.name+joinSuffix)
 	if err != nil {
@@ -115,18 +146,22 @@ func (p *podInit) prepareNode(ctx context.Context) error {
 	case string(tokens.Data[podUIDKey]) == os.Getenv("POD_UID"):
 		p.settings.Token = string(tokens.Data[tokenKey])
 		p.settings.ReplaceLost = true
+		p.joinThrough(string(tokens.Data[issuerKey])) // after a restore, it may be the only member
 	case isUnknown && time.Since(p.began) > unknownStoreWait:
 		p.settings.Token = string(tokens.Data[bootstrapKey]) // a member ignores it, and another node waits
 	default:
 		return p.requestToken(ctx, state)
 	}
 	// The request ends before the node starts, so that a pod with a running node never counts as empty.
-	if err := p.setRequest(ctx, decide.Joining); err != nil || isUnknown {
+	if err := p.report(ctx, volumeReport{request: decide.Joining}); err != nil || isUnknown {
 		return err
 	}
-	// The database goes first, because the store is the evidence that it belongs to a former node.
-	if err := setAside(p.db.agentDir()); err != nil {
-		return err
+	// The database goes first, because the store is the evidence that it belongs to a former node. A restored cluster
+	// needs it, until it has counted the copies.
+	if state.Rediscovery != decide.Waiting {
+		if err := setAside(p.db.agentDir()); err != nil {
+			return err
+		}
 	}
 	return setAside(storeDir)
 }
@@ -146,15 +181,8 @@ func (r *release) howToStart(ctx context.Context) (_ decide.Start, m *decide.Mem
 
 // requestToken asks the manager for a token, and returns the reason for waiting.
 func (p *podInit) requestToken(ctx context.Context, s storedState) error {
-	if !p.requested {
-		request := decide.Empty
-		if exists(storeDir) || exists(p.db.agentDir()) {
-			request = decide.HasFiles
-		}
-		if err := p.setRequest(ctx, request); err != nil {
-			return err
-		}
-		p.requested = true
+	if err := p.report(ctx, p.findVolumes()); err != nil {
+		return err
 	}
 	switch ordinal, _ := decide.Ordinal(p.name, p.pod); {
 	case ordinal >= s.Replicas:
@@ -163,6 +191,29 @@ func (p *podInit) requestToken(ctx context.Context, s storedState) error {
 		return errors.New(s.Admission)
 	}
 	return errors.New("this pod needs a join token, which only a majority of the members can create")
+}
+
+func (p *podInit) findVolumes() volumeReport {
+	found := volumeReport{request: decide.Empty, snapshot: newestSnapshot()}
+	if exists(storeDir) {
+		found.request = decide.HasFiles
+	} else if exists(p.db.agentDir()) {
+		found.request = decide.HasData
+	}
+	return found
+}
+
+// report sets the annotations of the pod, unless it has them.
+func (p *podInit) report(ctx context.Context, r volumeReport) error {
+	if r == p.reported {
+		return nil
+	}
+	p.reported = volumeReport{} // a request that fails may still take effect
+	if err := p.setRequest(ctx, r); err != nil {
+		return err
+	}
+	p.reported = r
+	return nil
 }
 
 // checkWALVolume sets the database aside if its WAL is gone. It is then cloned again.
@@ -231,10 +282,7 @@ func setAside(dir string) error {
 	}
 	aside := dir + ".set-aside-" + time.Now().UTC().Format("20060102T150405Z")
 	slog.Warn("setting a directory aside, because its node or its WAL is gone", "path", aside)
-	if err := os.Rename(dir, aside); err != nil {
-		return err
-	}
-	return platform.SyncDir(filepath.Dir(dir))
+	return moveDir(dir, aside)
 }
 
 // exists reports false only if a path is known to be absent.

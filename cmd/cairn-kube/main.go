@@ -10,6 +10,7 @@
 //	manager.go      the sidecar beside the leader of sys: joins, scaling and rollouts
 //	declare.go      that sidecar: runs internal/provision in the background
 //	publish.go      that sidecar: the Secrets of clients
+//	recover.go      the last Job, the init container and that sidecar: restore a snapshot if all stores are lost
 //	prepare.go      the Job before a Helm command
 //	statefulset.go  that Job: the sizes and the number of pods in the StatefulSet
 //	wait.go         the Job after a Helm command

@@ -71,7 +71,7 @@ func (m *manager) step(ctx context.Context) error {
 	}
 	errs := []error{m.admit(ctx, s), m.scaleIn(ctx, s)}
 	w, err := m.readWanted(ctx, s.state.State, s.pods.Revision)
-	if err == nil {
+	if err == nil && m.isDiscovered(ctx, s, w) {
 		errs = append(errs, m.rollOut(ctx, s, w), m.declare(ctx, s, w))
 		if phase, reason := decide.Verdict(s.state.State, s.pods, w.digest); phase == decide.Failed {
 			errs = append(errs, errors.New(reason)) // no Helm command may be waiting for that result
@@ -120,7 +120,7 @@ func (m *manager) admit(ctx context.Context, s *snapshot) error {
 	if err != nil {
 		return err
 	}
-	data := map[string][]byte{podUIDKey: []byte(pod.UID), tokenKey: []byte(token.Token)}
+	data := map[string][]byte{podUIDKey: []byte(pod.UID), tokenKey: []byte(token.Token), issuerKey: []byte(m.pod)}
 	if err := m.secrets.patch(ctx, m.name+joinSuffix, fields{"data": data}); err != nil {
 		return err
 	}
@@ -133,6 +133,10 @@ func (m *manager) admit(ctx context.Context, s *snapshot) error {
 // scaleIn decommissions the nodes of the pods that the StatefulSet is about to lose.
 func (m *manager) scaleIn(ctx context.Context, s *snapshot) error {
 	about := strconv.Itoa(s.state.Replicas)
+	if why := decide.WhyNotScaleIn(s.state.State, s.pods); why != "" {
+		s.state.ScaleIn = decide.Outcome{About: about, Phase: decide.Failed, Reason: why}
+		return nil
+	}
 	surplus := decide.Surplus(m.name, s.state.Replicas, s.nodes)
 	if len(surplus) == 0 {
 		s.state.ScaleIn = decide.Outcome{About: about, Phase: decide.Done}

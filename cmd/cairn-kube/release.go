@@ -23,10 +23,11 @@ import (
 	"github.com/cairndb/cairn/shard/profile"
 )
 
-// The label and the annotation that a pod sets on itself.
+// The label and the annotations that a pod sets on itself.
 const (
-	roleLabel         = "cairndb.github.io/role" // decide.Pod.Role
-	requestAnnotation = "cairndb.github.io/join" // decide.Pod.Request
+	roleLabel          = "cairndb.github.io/role"     // decide.Pod.Role
+	requestAnnotation  = "cairndb.github.io/join"     // decide.Pod.Request
+	snapshotAnnotation = "cairndb.github.io/snapshot" // decide.Pod.Snapshot
 )
 
 // The suffixes of the release's objects. The StatefulSet and the ConfigMap with the values have none.
@@ -49,6 +50,7 @@ const (
 	bootstrapKey = "bootstrap" // the token of the founders
 	tokenKey     = "token"     // the token of the pod whose turn it is
 	podUIDKey    = "pod-uid"   // that pod
+	issuerKey    = "issuer"    // the name of the manager's pod, which has created that token
 )
 
 // values is what the chart derives from its values for this program. See cairn.values in its templates.
@@ -191,6 +193,7 @@ func describePod(p *core.Pod) decide.Pod {
 		Revision:     p.Labels[apps.StatefulSetRevisionLabel],
 		Role:         p.Labels[roleLabel],
 		Request:      decide.Request(p.Annotations[requestAnnotation]),
+		Snapshot:     p.Annotations[snapshotAnnotation],
 		UnreadySince: p.CreationTimestamp.Time,
 	}
 	for _, c := range p.Status.Conditions {
@@ -210,9 +213,9 @@ func describePod(p *core.Pod) decide.Pod {
 	return pod
 }
 
-// setRequest sets the annotation of this pod. The empty request removes it.
-func (r *release) setRequest(ctx context.Context, request decide.Request) error {
-	annotations := fields{requestAnnotation: orNull(string(request))}
+// setRequest sets the annotations of this pod. The zero report removes them.
+func (r *release) setRequest(ctx context.Context, v volumeReport) error {
+	annotations := fields{requestAnnotation: orNull(string(v.request)), snapshotAnnotation: orNull(v.snapshot)}
 	return r.pods.patch(ctx, r.pod, fields{"metadata": fields{"annotations": annotations}})
 }
 

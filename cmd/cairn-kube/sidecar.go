@@ -185,10 +185,10 @@ func (o *ownPod) recordJoin(ctx context.Context, self decide.Member) error {
 	if err := readYAML(nodeFile, &settings); err != nil {
 		return err
 	}
-	if err := writeYAML(nodeFile, nodeSettings{Locality: settings.Locality}); err != nil {
+	if err := writeYAML(nodeFile, nodeSettings{Locality: settings.Locality, Join: settings.Join}); err != nil {
 		return err
 	}
-	err := o.setRequest(ctx, "")
+	err := o.setRequest(ctx, volumeReport{})
 	o.joined = err == nil
 	return err
 }

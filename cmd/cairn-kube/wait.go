@@ -12,7 +12,7 @@ import (
 )
 
 // completion is one run of the Job that follows an installation, an upgrade or a rollback. It reports the manager's
-// result to Helm, and makes the two repairs that cannot wait for a manager, because none may be running.
+// result to Helm, and makes the repairs that cannot wait for a manager, because none may be running.
 type completion struct {
 	*release
 	began   time.Time
@@ -46,9 +46,12 @@ func (c *completion) step(ctx context.Context) error {
 			return err
 		}
 		c.retried = true
+		return c.step(ctx) // a further write needs the new version of the state
 	}
 	if s.Cluster != "" && pods.AreEmpty() {
 		return c.startOver(ctx, s, w)
+	} else if s.Cluster != "" && pods.LackStores() {
+		return c.requestRecovery(ctx, s, pods, w)
 	}
 	for _, p := range decide.Stuck(s.State, pods, c.began, time.Now()) {
 		slog.Info("deleting an outdated pod that is not ready", "pod", p.Name)
@@ -65,6 +68,9 @@ func (c *completion) step(ctx context.Context) error {
 	if s.Ignores(w.Restore) {
 		return refusef("nothing was restored, because the release has a database already: remove the values restore, " +
 			"or install another release")
+	}
+	if w.Restore.SnapshotKey != "" && s.Rediscovery == "" {
+		return refusef("no snapshot was restored, because the cluster has its stores: remove restore.snapshotKey")
 	}
 	secret, err := c.secrets.get(ctx, c.name+appSuffix)
 	if err == nil && len(secret.Data) == 0 { // the state outlives helm uninstall, but this Secret does not

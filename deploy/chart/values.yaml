@@ -51,7 +51,7 @@ node:
   settings: {}
   # Adds to the resources of the node's container. A node that reaches a limit for the CPU misses its heartbeats.
   resources: {}
-  # More variables and mounts for that container, such as a network file system for snapshots.
+  # More variables and mounts for that container.
   extraEnv: []
   extraVolumeMounts: []
 
@@ -97,6 +97,9 @@ restore:
   time: ""
   # Continue to write to that repository, which must also be backup.url. The original must never run again.
   takeOver: false
+  # If only the volumes store are lost: a Secret whose key snapshot.key opens the snapshots of cluster.policy.snapshots.
+  # The newest one is restored, and the database continues with the volumes data. This needs none of the values above.
+  snapshotKey: ""
 
 # A Secret of yours, whose keys become the secrets of the group: s3-key, s3-key-secret, backup-passphrase, and the
 # passwords of the users. The chart generates the passphrase and the passwords that it lacks.

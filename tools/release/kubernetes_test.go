@@ -30,6 +30,7 @@ func TestKubernetes(t *testing.T) {
 	page := readPage(t)
 	t.Run("postgres", func(t *testing.T) { testPostgresRelease(t, page) })
 	t.Run("growing", func(t *testing.T) { testGrowingRelease(t, page) })
+	t.Run("snapshots", func(t *testing.T) { testLostStores(t, page) })
 	t.Run("applied", func(t *testing.T) { testAppliedRelease(t, page) })
 	t.Run("valkey", func(t *testing.T) { testValkeyRelease(t, page) })
 	t.Run("plain", func(t *testing.T) { testPlainRelease(t, page) })

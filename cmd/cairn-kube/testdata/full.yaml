@@ -20,7 +20,11 @@ node:
   extraVolumeMounts: [{name: shared, mountPath: /shared}]
 storage: {class: fast, data: 100Gi, wal: 10Gi}
 backup: {url: "s3://bucket/shop?region=eu-west-1", ca: "a certificate\n"}
-restore: {url: "s3://bucket/shop?region=eu-west-1", time: "2026-03-01T14:05:00Z", takeOver: true}
+restore:
+  url: "s3://bucket/shop?region=eu-west-1"
+  time: "2026-03-01T14:05:00Z"
+  takeOver: true
+  snapshotKey: shop-snapshot
 existingSecret: shop-keys
 cluster:
   policy: {replace_after: 10m}

@@ -54,6 +54,8 @@ Argo CD, tell the chart the kinds that the cluster has.
   {{- fail "the name of the release may have at most 40 characters: shorten it, or set fullnameOverride" -}}
 {{- else if and (or $backup $restore.url) (not $db.backups) -}}
   {{- fail (printf "backup and restore: the database %s has no backups" .Values.database.name) -}}
+{{- else if and $restore.snapshotKey (not $db) -}}
+  {{- fail "restore.snapshotKey: a release without a database has no volume for snapshots" -}}
 {{- else if and $db .Values.storage.wal (not (dig "pod" "wal_key" "" $db)) -}}
   {{- fail (printf "storage.wal: the database %s has no separate log" $db.name) -}}
 {{- else if and (or $restore.time $restore.takeOver) (not $restore.url) -}}

@@ -44,6 +44,9 @@ rules:
   {{- if and (include "cairn.database" .) .Values.existingSecret }}
   - {apiGroups: [""], resources: [secrets], resourceNames: [{{ quote .Values.existingSecret }}], verbs: [get]}
   {{- end }}
+  {{- with .Values.restore.snapshotKey }}
+  - {apiGroups: [""], resources: [secrets], resourceNames: [{{ quote . }}], verbs: [get]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -106,7 +106,6 @@ spec:
             - --name=$(POD)
             - --advertise=$(POD).{{ $domain }}:7400
             - --san={{ include "cairn.hosts" (list . "") }}
-            - --join={{ range until 3 }}{{ if . }},{{ end }}{{ $name }}-{{ . }}.{{ $domain }}:7400{{ end }}
             - --restart-command=cairn-kube restart
             - --warnings-file=/run/cairn/warnings.json
             {{- if $db }}
@@ -145,6 +144,8 @@ spec:
             - {name: run, mountPath: /run/cairn}
             {{- if $db }}
             - {name: data, mountPath: /var/lib/cairn-data, readOnly: true}
+            # The snapshots are beside the database, so that they outlast the store.
+            - {name: data, mountPath: /var/lib/cairn-snapshots, subPath: cairn-snapshots}
             {{- end }}
             {{- range .Values.node.extraVolumeMounts }}
             - {{ toJson . }}
@@ -180,6 +181,8 @@ spec:
           securityContext: {{ toJson $security }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/cairn-data}
+            # This mount hides the snapshots. A forged one would make its author an admin of the restored cluster.
+            - {name: agent-file, mountPath: /var/lib/cairn-data/cairn-snapshots, readOnly: true}
             {{- if $wal }}
             - {name: wal, mountPath: /var/lib/cairn-wal}
             {{- end }}

@@ -6,6 +6,7 @@
 //	grow.go     what differs for a release that is small, or grows
 //	replace.go  which pods and nodes are replaced or removed
 //	restore.go  whether a Helm command fits the database that exists
+//	recover.go  how a release continues after the loss of all stores
 //	verdict.go  when a Helm command has succeeded or failed
 package decide
 
@@ -35,6 +36,11 @@ type State struct {
 	// CloneOf is the repository that the pods were reading as a clone when the state was found to be lost. Unlike
 	// Restored, it does not prove that the data came from there.
 	CloneOf string `yaml:"cloneOf,omitempty"`
+	// Recovery is the request to restore a snapshot. It is zero if there is none, or the pod has carried it out.
+	Recovery Recovery `yaml:"recovery,omitempty"`
+	// Rediscovery is empty unless the cluster comes from a snapshot. While it is Waiting, a pod that joins keeps its
+	// database in place.
+	Rediscovery Phase `yaml:"rediscovery,omitempty"`
 
 	// Accepted names the last Job that has accepted its values without being a hook. Refused is about a later one.
 	Accepted string  `yaml:"accepted,omitempty"`
@@ -82,7 +88,8 @@ type Request string
 // The requests of a pod. A member has none.
 const (
 	Empty    Request = "empty"     // it has neither a store nor a database
-	HasFiles Request = "has-files" // it has a database or a store, but no usable node
+	HasData  Request = "has-data"  // it has a database, but no store
+	HasFiles Request = "has-files" // it has a store, but no usable node
 	Joining  Request = "joining"   // its node has started
 )
 
@@ -93,6 +100,7 @@ type Pod struct {
 	Revision string // of the StatefulSet, from which it was created
 	Role     string // the state of its database, such as RolePrimary; empty: it has none
 	Request  Request
+	Snapshot string // the name of its newest snapshot, which sorts by time; it is reported only with a request
 
 	Ready        bool
 	UnreadySince time.Time

@@ -10,6 +10,9 @@ type Restore struct {
 	URL      string `yaml:"url"`  // empty: the database starts empty
 	Time     string `yaml:"time"` // in RFC 3339; empty: the end of the archive
 	TakeOver bool   `yaml:"takeOver"`
+
+	// SnapshotKey names the Secret that opens Cairn's snapshots. It asks for a Recovery if all stores are lost.
+	SnapshotKey string `yaml:"snapshotKey,omitempty"`
 }
 
 // WhyNotUpgrade returns why a Helm command must not change the release, or "". backup is the value backup.url, and
@@ -23,6 +26,9 @@ func (s State) WhyNotUpgrade(backup string, r Restore, hasPods bool) string {
 	case hasPods && s.Cluster != "" && s.Version == "": // each new pod would refuse to join the others
 		return "the pods of version 0.4 cannot be replaced one at a time: run helm uninstall --wait, which keeps " +
 			"the volumes, and then helm install"
+	case r.SnapshotKey != "" && s.Cluster == "": // the pods would set their data aside, and start an empty database
+		return "restore.snapshotKey: this release knows of no cluster whose stores could be lost: remove the value, " +
+			"or bring back the ConfigMap with its state"
 	case isClone && locationOf(backup) == locationOf(original):
 		// The agent would not notice this mistake, because a clone has the identity of its original.
 		return "backup.url: this database is a clone of the one that writes there: choose another path"

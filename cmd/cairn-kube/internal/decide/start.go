@@ -11,14 +11,17 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
+// MaxFounders is the highest result of Founders.
+const MaxFounders = 3
+
 // Founders returns how many of a release's pods create the cluster together, and by default have a copy of the
 // database. They are those with the lowest ordinals. Every such set includes the first pod, so there cannot be two
 // clusters.
 func Founders(replicas int) int {
-	if replicas < 3 {
+	if replicas < MaxFounders {
 		return 1
 	}
-	return 3
+	return MaxFounders
 }
 
 // Member identifies the node of a store.
@@ -55,7 +58,7 @@ func HowToStart(ordinal int, m *Member, s State) Start {
 func NextToAdmit(pods []Pod, previous string) *Pod {
 	after := slices.IndexFunc(pods, func(p Pod) bool { return p.Name == previous })
 	for i := range pods {
-		if p := &pods[(after+1+i)%len(pods)]; p.UID != "" && (p.Request == Empty || p.Request == HasFiles) {
+		if p := &pods[(after+1+i)%len(pods)]; p.UID != "" && p.Request != "" && p.Request != Joining {
 			return p
 		}
 	}

@@ -46,6 +46,7 @@ func withProblem(pods Pods) string {
 // Retry returns the state with which a Helm command starts: a failed task is tried again. That does not hold for a
 // revision that still lacks pods, because each attempt would give it one more.
 func Retry(s State, pods Pods) State {
+	s.Recovery = Recovery{} // this command makes the request again, if its values ask for that
 	if s.Declaration.Phase == Failed {
 		s.Declaration = Outcome{}
 	}
