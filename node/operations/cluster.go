@@ -160,6 +160,7 @@ func (m *Manager) checkObstacle(ctx context.Context, id base.RangeID, to base.No
 func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID, force bool) error {
 	tick := time.NewTicker(transferPoll)
 	defer tick.Stop()
+	var requestedAt time.Time
 	for {
 		st, ok := m.cfg.Store.State(id)
 		switch {
@@ -178,10 +179,12 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID,
 		}
 		onTarget := func(r *metapb.Replica) bool { return base.NodeID(r.NodeId) == to }
 		if i := slices.IndexFunc(st.Descriptor.GetReplicas(), onTarget); i >= 0 && st.LeaderNode != to {
-			if err := m.checkObstacle(ctx, id, to); err != nil && !force {
+			if err := m.checkObstacle(ctx, id, to); err == nil || force {
+				m.cfg.Store.Transfer(ctx, id, base.ReplicaID(st.Descriptor.Replicas[i].ReplicaId), force)
+				requestedAt = time.Now()
+			} else if time.Since(requestedAt) > obstacleGrace {
 				return err
 			}
-			m.cfg.Store.Transfer(ctx, id, base.ReplicaID(st.Descriptor.Replicas[i].ReplicaId), force)
 		}
 		select {
 		case <-tick.C:

@@ -14,6 +14,9 @@ const (
 	// transferPoll is the interval at which a leadership transfer requested by an operator is checked. A transfer takes
 	// two messages and a sync.
 	transferPoll = 20 * time.Millisecond // varies in [5 * time.Millisecond, 200 * time.Millisecond]
+	// obstacleGrace is how long an obstacle must last to end a transfer that has started. A leader that has stopped for
+	// its successor has no followers, which looks like an obstacle until the successor leads.
+	obstacleGrace = 3 * time.Second
 	// leaderWait is how long a request waits for the leader of a range before it asks which of the range's nodes
 	// are down. It is longer than a failover takes.
 	leaderWait = time.Second
