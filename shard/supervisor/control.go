@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/shard/agent"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // This file has the commands that talk to a running agent. They use HTTP on a Unix socket, which only the agent's user,
@@ -204,15 +205,31 @@ upgrade the agent. Pass this command as the node's --restart-command to make
     --restart-command '{program} stop FILE'`), "FILE", p.expand("{file}")),
 	}, func(ctx context.Context, own C) error {
 		cfg := P(&own).shared()
+		pid, _ := os.ReadFile(cfg.pidFile()) // without an agent, Control fails
 		// Other errors are ignored, because the agent may exit before it has answered.
 		if err := cfg.Control(ctx, "stop"); errors.Is(err, errNoAgent) {
 			return err
 		}
-		f, err := os.Open(cfg.pidFile())
+		return cfg.awaitExit(ctx, pid)
+	})
+}
+
+// awaitExit waits until the agent that has written pid to its file has exited. The lock alone does not show that,
+// because the node may start the next agent, which takes the lock at once.
+func (c *Config) awaitExit(ctx context.Context, pid []byte) error {
+	return tasks.Poll(ctx, func() (bool, error) {
+		f, err := os.Open(c.pidFile())
 		if err != nil {
-			return err
+			return false, err
 		}
 		defer f.Close()
-		return syscall.Flock(int(f.Fd()), syscall.LOCK_SH) // blocks until the agent exits and so releases its lock
+		if present, err := io.ReadAll(f); err != nil || !bytes.Equal(present, pid) {
+			return true, err
+		}
+		err = syscall.Flock(int(f.Fd()), syscall.LOCK_SH|syscall.LOCK_NB)
+		if errors.Is(err, syscall.EWOULDBLOCK) {
+			return false, nil
+		}
+		return true, err
 	})
 }
