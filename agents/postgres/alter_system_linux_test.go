@@ -58,7 +58,7 @@ func TestStalledAlterSystemKeepsChangeOfAgent(t *testing.T) {
 	if got := m.Read(file); !strings.Contains(got, "77s") || strings.Contains(got, "5MB") {
 		t.Errorf("got\n%s\nwant the changes of both the statement and the agent", got)
 	}
-	m.wantLog("reverted ALTER SYSTEM", 0)
+	m.wantLog("in postgresql.auto.conf: set parameters", 0)
 }
 
 // The statement holds the lock of the parameters while it waits for a catalog.

@@ -75,6 +75,8 @@ type cluster struct {
 	*rig.Cluster
 	machines []*machine
 	tls      string // the setting that create rolls out first, if any
+
+	declaration string // as cairn setup writes it; set by startAsSetUp
 }
 
 // machine has a Cairn node, an agent and servers. Change its configuration before it starts.

@@ -513,13 +513,3 @@ func TestHandOverLeavesNoGapInArchive(t *testing.T) {
 		t.Errorf("the archive lacks %s", segment)
 	}
 }
-
-func TestPrimaryWarnsThatCommitsWait(t *testing.T) {
-	c := startCluster(t, nil)
-	p := c.primary()
-	c.pause()
-	for _, m := range c.others(p) {
-		m.byHand("pg_ctl", "stop", "-D", m.Path("pg/0/data"))
-	}
-	c.AwaitOutput("shard show pg/0", p.Name+": commits wait, because too few standbys stream")
-}

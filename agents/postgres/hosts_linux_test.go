@@ -5,7 +5,6 @@ package postgres_test
 import (
 	"context"
 	"fmt"
-	"os"
 	"os/exec"
 	"strings"
 	"syscall"
@@ -20,19 +19,12 @@ func TestOwnNameOnLoopbackIsReported(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3)
 	c.newLAN()
-	hosts := ""
-	for _, m := range c.machines {
-		hosts += fmt.Sprintln(m.IP, m.Name)
-	}
+	hosts := c.hostsFile()
 	for _, m := range c.machines {
 		delete(m.config, "virtual_ips")
 		m.config["listen"] = m.Name + ":6432"
 		m.Write("hosts", strings.Replace(hosts, m.IP+" ", "127.0.1.1 ", 1))
-		m.Write("start", fmt.Sprintf("#!/bin/sh\n"+
-			`exec unshare --mount sh -ec 'mount --bind "$0" /etc/hosts; exec "$@"' %s %s "$@"`,
-			m.Path("hosts"), m.Program))
-		m.Program = m.Path("start")
-		c.Must(os.Chmod(m.Program, 0o755))
+		m.overlayEtc("hosts")
 		m.start()
 	}
 	first := c.machines[0]

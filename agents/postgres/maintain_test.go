@@ -164,7 +164,7 @@ func TestPrimaryWithoutRoomForSlotHandsOver(t *testing.T) {
 		_, err := c.Try("shard", "move", "pg/0", "--to", standbys[0].Name+","+standbys[1].Name+",db4")
 		return err
 	})
-	c.AwaitOutput("shard show pg/0", "a new copy waits for its slot: all replication slots are in use")
+	c.AwaitOutput("shard show pg/0", "a copy waits for its slot: all replication slots are in use")
 	c.Await("the hand-over", func() error {
 		_, _ = c.Try("shard", "transfer", "pg/0", "--to", standbys[0].Name)
 		return rig.Contains(p.Read("pg/agent.log"), "handing over")

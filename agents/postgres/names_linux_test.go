@@ -27,11 +27,7 @@ func TestShardFailsOverAndHealsWithoutDNS(t *testing.T) {
 		m.config["listen"], m.config["http"] = m.Name+".test:6432", m.Name+".test:8008"
 		m.Write("hosts", hosts)
 		m.Write("resolv.conf", "nameserver "+m.IP[:strings.LastIndex(m.IP, ".")]+".98\n")
-		m.Write("start", fmt.Sprintf("#!/bin/sh\nexec unshare --mount sh -ec "+
-			`'for f in hosts resolv.conf; do mount --bind "$0/$f" /etc/$f; done; exec "$@"' %s %s "$@"`,
-			m.Dir, m.Program))
-		m.Program = m.Path("start")
-		c.Must(os.Chmod(m.Program, 0o755))
+		m.overlayEtc("hosts", "resolv.conf")
 		m.start()
 	}
 	c.create()
@@ -61,4 +57,13 @@ func TestShardFailsOverAndHealsWithoutDNS(t *testing.T) {
 	for _, m := range c.machines {
 		m.wantLog("system catalog", 0)
 	}
+}
+
+// overlayEtc makes the machine's node and its children see files of the machine's directory in place of those in /etc.
+func (m *machine) overlayEtc(files ...string) {
+	m.Write("start", fmt.Sprintf("#!/bin/sh\nexec unshare --mount sh -ec "+
+		`'for f in %s; do mount --bind "$0/$f" /etc/$f; done; exec "$@"' %s %s "$@"`,
+		strings.Join(files, " "), m.Dir, m.Program))
+	m.Program = m.Path("start")
+	m.cluster.Must(os.Chmod(m.Program, 0o755))
 }

@@ -103,7 +103,7 @@ func TestAlterSystemIsRevertedWithoutModule(t *testing.T) {
 	p := c.primary()
 	rule := p.exec("show synchronous_standby_names")
 	p.exec("alter system set synchronous_standby_names = ''", "select pg_reload_conf()")
-	c.AwaitOutput("shard show pg/0", "reverted ALTER SYSTEM for synchronous_standby_names")
+	c.AwaitOutput("shard show pg/0", "reverted a change of synchronous_standby_names")
 	p.awaitValue("show synchronous_standby_names", rule)
 	p.exec("alter system set synchronous_commit = off")
 	c.AwaitOutput("shard show pg/0", "synchronous_commit = off, so a failover may lose acknowledged commits")
@@ -129,7 +129,7 @@ func TestAgentKeepsConcurrentAlterSystem(t *testing.T) {
 	if got := strings.Count(p.Read(file), "test.p"); got != count {
 		t.Errorf("got %d parameters after %d times ALTER SYSTEM", got, count)
 	}
-	p.wantLog("reverted ALTER SYSTEM", 0)
+	p.wantLog("in postgresql.auto.conf: set parameters", 0)
 }
 
 func TestPausedShardIsLeftAlone(t *testing.T) {

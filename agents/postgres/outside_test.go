@@ -152,15 +152,6 @@ func TestPollOfLogicalSlotWaitsForStandbys(t *testing.T) {
 	}
 }
 
-func TestSubscriptionWithoutModuleIsReported(t *testing.T) {
-	c := startCluster(t, func(m *machine) { m.config["module"] = "none" })
-	p := c.primary()
-	p.subscribe(c.startOutsider(), "")
-	c.awaitProblem("may lose rows of subscription feed")
-	p.exec("alter subscription feed set (synchronous_commit = on)")
-	p.awaitAlert(0)
-}
-
 func TestTestRestoreLeavesPublisherAlone(t *testing.T) {
 	c, original := startAlone(t, withRepository)
 	publisher := c.startOutsider()

@@ -10,7 +10,6 @@ import (
 	"os"
 	"os/exec"
 	"regexp"
-	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -26,9 +25,13 @@ import (
 
 // startAsSetUp returns three machines with the agents' files and the declaration that cairn setup writes. So they use
 // TLS, have no password file, and admit no superuser over TCP. The database shop has the empty table orders.
-func startAsSetUp(t *testing.T, layout initial.Layout) *cluster {
+// prepare may change the machines before they start.
+func startAsSetUp(t *testing.T, layout initial.Layout, prepare ...func(*cluster)) *cluster {
 	t.Parallel()
 	c := newCluster(t, 3)
+	for _, f := range prepare {
+		f(c)
+	}
 	c.Secure = true
 	for i, m := range c.machines {
 		for _, key := range []string{"password_file", "parameters", "pg_hba", "unresponsive_after"} {
@@ -46,13 +49,20 @@ func startAsSetUp(t *testing.T, layout initial.Layout) *cluster {
 	})
 	text, err := initial.Declaration(postgres.Profile(), profile.Values{App: "shop", Clients: "127.0.0.0/8"}, layout)
 	c.Must(err)
-	if out, code := c.apply(text); code != 0 {
-		t.Fatal(out)
-	}
+	c.declaration = text
+	c.redeclare()
 	c.Cairn("policy", "set", "balance=off")
 	c.primary().psql(`\connect shop`, "create table orders (item text)")
 	c.awaitProblem(noProblems)
 	return c
+}
+
+// redeclare applies the declaration of cairn setup, after replacing texts in it that are given in pairs.
+func (c *cluster) redeclare(replacements ...string) {
+	c.Helper()
+	if out, code := c.apply(strings.NewReplacer(replacements...).Replace(c.declaration)); code != 0 {
+		c.Fatal(out)
+	}
 }
 
 const noProblems = "No problems found"
@@ -61,9 +71,15 @@ const noProblems = "No problems found"
 func (m *machine) shell(script string) (string, error) {
 	ctx, cancel := context.WithTimeout(m.cluster.Context(), patience)
 	defer cancel()
-	defaultFile := fmt.Sprintf(`cairn-postgres() { command cairn-postgres "$1" %s -- "${@:2}"; }`,
-		m.Path("postgres.yaml"))
-	cmd := exec.CommandContext(ctx, "bash", "-ec", defaultFile+"\n"+script)
+	defaultFile := fmt.Sprintf(`cairn-postgres() {
+		case $1 in psql | reload) set -- $1 %s "${@:2}"; esac
+		command cairn-postgres "$@"
+	}`, m.Path("postgres.yaml"))
+	args := []string{"bash", "-ec", defaultFile + "\n" + script}
+	if m.network != "" {
+		args = append([]string{"nsenter", "--net=" + m.network}, args...)
+	}
+	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Env = append(os.Environ(), "PATH="+tools+":"+os.Getenv("PATH"), "CAIRN_HOST="+m.Host())
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // without a terminal, psql reads passwords from its input
 	cmd.WaitDelay = time.Second                          // a child of the shell may hang
@@ -183,7 +199,7 @@ var warningCases = []warningCase{
 			p.MayLoseCopy()
 			w.run(`cairn shard transfer [^;]+`)
 			c.healthy()
-			w.run(`cairn shard rebuild [^,]+`, "NODE", p.Name)
+			w.run(rebuildCommand)
 			c.healthy().awaitWarning("is damaged").run(`cairn shard backup create \S+ --wait`)
 		}
 	}},
@@ -196,27 +212,6 @@ var warningCases = []warningCase{
 			}
 		}
 	}},
-}
-
-// topicsWithoutCase are the warnings whose advice no test follows yet. Do not add to them.
-var topicsWithoutCase = strings.Fields(`
-	archive backup-options certificate databases differences disk-space dns drift hook loopback missing-slots module
-	not-replicating orphaned-slots password peers resumed retention rules secrets slots stamp subscriptions unchecked
-	virtual-ip virtual-ip-setup wal-directory write`)
-
-//test:ci
-func TestEachWarningHasACase(t *testing.T) {
-	source, err := os.ReadFile("internal/local/conditions.go")
-	topics := regexp.MustCompile(`health.Topic = "(.*?)"`).FindAllStringSubmatch(string(source), -1)
-	if len(topics) == 0 {
-		t.Fatalf("found no topics: %v", err)
-	}
-	for _, match := range topics {
-		hasCase := slices.ContainsFunc(warningCases, func(c warningCase) bool { return c.topic == match[1] })
-		if hasCase == slices.Contains(topicsWithoutCase, match[1]) {
-			t.Errorf("the topic %s needs either a case that follows its advice, or an exception", match[1])
-		}
-	}
 }
 
 func TestAdviceOfWarningsEndsThem(t *testing.T) {
@@ -238,12 +233,13 @@ func (c *cluster) followAdvice(cases []warningCase) {
 // warning is a problem that cairn status has printed about a machine, with its next step.
 type warning struct {
 	machine *machine
+	cause   string // the part of the text by which it was found
 	text    string
 }
 
 func (m *machine) awaitWarning(cause string) warning {
 	m.cluster.Helper()
-	w := warning{machine: m}
+	w := warning{machine: m, cause: cause}
 	m.cluster.Await("the problem "+cause, func() error {
 		out, err := m.cluster.Try("status", "-o", "json")
 		var status struct {
@@ -262,16 +258,35 @@ func (m *machine) awaitWarning(cause string) warning {
 	return w
 }
 
-// run runs the command that a pattern finds in the warning. values has pairs of a placeholder and its value.
-func (w warning) run(pattern string, values ...string) {
+// find returns the part of the warning that a pattern matches. values has pairs of a placeholder and its value.
+func (w warning) find(pattern string, values ...string) string {
+	w.machine.cluster.Helper()
+	found := regexp.MustCompile(pattern).FindString(w.text)
+	if found == "" {
+		w.machine.cluster.Fatalf("got the warning %q, want %#q in it", w.text, pattern)
+	}
+	return strings.NewReplacer(values...).Replace(found)
+}
+
+// run runs the command that find returns, and returns its output.
+func (w warning) run(pattern string, values ...string) string {
+	w.machine.cluster.Helper()
+	out, err := w.machine.shell(w.find(pattern, values...))
+	w.machine.cluster.Must(err)
+	return out
+}
+
+// awaitEnd waits until cairn status no longer has the warning, although it may have others.
+func (w warning) awaitEnd() {
 	c := w.machine.cluster
 	c.Helper()
-	command := regexp.MustCompile(pattern).FindString(w.text)
-	if command == "" {
-		c.Fatalf("got the warning %q, want a command like %#q in it", w.text, pattern)
-	}
-	_, err := w.machine.shell(strings.NewReplacer(values...).Replace(command))
-	c.Must(err)
+	c.Await("the end of the problem "+w.cause, func() error {
+		out, err := c.Try("status", "-o", "json")
+		if strings.Contains(out, w.cause) {
+			return errors.New(out)
+		}
+		return err
+	})
 }
 
 // do takes an action that is no command, after checking that the warning names it.

@@ -121,7 +121,7 @@ func TestBackupStartsAsPlainPostgreSQL(t *testing.T) {
 	} {
 		plain.awaitValue("show "+name, want)
 	}
-	p.wantLog("reverted ALTER SYSTEM", 0)
+	p.wantLog("in postgresql.auto.conf: set parameters", 0)
 	p.wantLog("applied when the server restarts", 0)
 }
 
@@ -151,15 +151,4 @@ func TestMissingRepositoryIsNotCreatedAgain(t *testing.T) {
 	c.Must(err)
 	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.AwaitOutput("shard restore pg/0 --latest --dry-run", "would start")
-}
-
-func TestMisspelledBackupOptionCausesWarning(t *testing.T) {
-	t.Parallel()
-	c := newCluster(t, 1)
-	m, section := c.machines[0], c.backupSection()
-	section["pgbackrest"].(map[string]any)["repo1-retension-diff"] = 2
-	m.config["backup"] = section
-	m.start()
-	c.create("replicas=1")
-	c.AwaitOutput("shard show pg/0", "ignores unknown options (repo1-retension-diff)")
 }

@@ -22,10 +22,13 @@ import (
 
 // Reload replaces the settings of the configuration file. Those of the document still take precedence. If PostgreSQL
 // rejects the result, nothing changes. If a parameter needs a restart, the standbys restart later, one at a time, and a
-// primary at its next hand-over.
+// primary at its next hand-over. Reload also dismisses the warnings about past events.
 func (a *Agent) Reload(ctx context.Context, file Settings) error {
 	if err := file.Validate(); err != nil {
 		return err
+	}
+	for _, m := range a.allCopies() { // first, because the reload itself may revert a change
+		m.local.Warnings().DismissEvents()
 	}
 	present, unlock := a.settings.Lock()
 	defer unlock()

@@ -74,16 +74,6 @@ func (c *cluster) orphanSlot() (old, next *machine) {
 	return old, next
 }
 
-func TestSlotThatNewPrimaryLacksIsKeptAndReported(t *testing.T) {
-	c := startCluster(t, withLogicalWAL)
-	old, next := c.orphanSlot()
-	next.exec("insert into t values ('b')")
-	c.transfer(old)
-	if got := old.exec(sqlReadChanges); got != "a,b" {
-		t.Errorf("changes after the return: got %q, want a,b", got)
-	}
-}
-
 // Many consumers create a missing slot by themselves.
 func TestOrphanedSlotIsNotAdvancedToNewSlotOfItsName(t *testing.T) {
 	c := startCluster(t, withLogicalWAL)

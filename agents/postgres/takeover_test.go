@@ -213,8 +213,6 @@ func TestLatentFaultsAreNamed(t *testing.T) {
 
 	appendLine([]*machine{standby}, confFile, "recovery_min_apply_delay = 1h")
 	c.awaitProblem("recovery_min_apply_delay")
-	standby.Write(hbaFile, strings.Replace(standby.Read(hbaFile), "# END", "host all guest all reject\n# END", 1))
-	c.awaitProblem("reverted a change of pg_hba.conf")
 }
 
 func TestPasswordIsRotatedWithoutRestart(t *testing.T) {

@@ -31,7 +31,9 @@ its standbys keep running.`,
 rejects the new settings, nothing changes.
 
 If a parameter needs a restart, the standbys restart one at a time. A primary
-restarts at its next hand-over, which you can start with "cairn shard transfer".`,
+restarts at its next hand-over, which you can start with "cairn shard transfer".
+
+The command also dismisses this node's warnings about past events.`,
 		},
 		Open:         open,
 		Check:        postgres.Check,

@@ -54,7 +54,8 @@ func (b *binding) checkAdvertising() error {
 		}
 	}
 	if len(changes) > 0 {
-		return fmt.Errorf("the kernel does not tell neighbours about it: run sysctl -w %s", strings.Join(changes, " "))
+		return fmt.Errorf("the kernel does not tell neighbours about it: run sysctl -w %s, and add that setting to "+
+			"a file in /etc/sysctl.d", strings.Join(changes, " "))
 	}
 	return nil
 }

@@ -177,7 +177,8 @@ func (r *Router) setRole(ctx context.Context, role Role) <-chan struct{} {
 
 func (r *Router) reportHook(err error) {
 	if err != nil {
-		r.cfg.Warnings.Setf(r.cfg.HookTopic, "on_role_change has failed: %v: see the agent's log for its output", err)
+		r.cfg.Warnings.Setf(r.cfg.HookTopic, "on_role_change has failed: %v: see the agent's log for its output, "+
+			"correct the hook, and restart the agent to run it again", err)
 	} else {
 		r.cfg.Warnings.Clear(r.cfg.HookTopic)
 	}

@@ -143,5 +143,5 @@ func (r *damageRecord) report(damage pages.Damage) {
 
 func (r *damageRecord) describe(damage pages.Damage) string {
 	return fmt.Sprintf("the data of this copy is damaged (%s): if it is the primary, run cairn shard transfer %s; "+
-		"then run cairn shard rebuild %[2]s --node NODE, with the name of this node", damage, r.local.Name())
+		"then run %s", damage, r.local.Name(), r.local.RebuildCommand())
 }

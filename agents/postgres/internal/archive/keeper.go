@@ -145,8 +145,9 @@ func (k *Keeper) ObserveArchiver(ctx context.Context, conn *pgx.Conn) error {
 	k.state.Update(func(a *archiveState) { a.archiver, a.ready = stats, ready })
 	if stats.Mode == "on" && stats.Runs && k.destination() == nil {
 		k.local.Warnings().Setf(local.TopicArchive,
-			"the agent cannot archive without a command, so a failover may leave a gap in the archive: "+
-				"add the section backup to the agent's file")
+			"archive_mode is on without an archive_command, so a failover may leave a gap in the archive: "+
+				"set archive_command and no archive_library, or reset archive_mode, with null in the declaration. "+
+				"After that, you can add the section backup to the agents' files, and restart the agents")
 	} else {
 		k.local.Warnings().Clear(local.TopicArchive)
 	}

@@ -156,11 +156,12 @@ func (k *Keeper) prepareRepository(ctx context.Context) (backup.Info, error) {
 	info, err := repository.Info(ctx)
 	if len(info.IgnoredOptions) > 0 {
 		k.local.Warnings().Setf(local.TopicBackupOptions,
-			"the backup tool ignores unknown options (%s): correct them, and restart the agent",
+			"the backup tool ignores unknown options (%s): correct them in the agent's file, and restart the agent",
 			strings.Join(info.IgnoredOptions, ", "))
 	} else if len(info.UnsafeOptions) > 0 {
 		k.local.Warnings().Setf(local.TopicBackupOptions,
-			"the agent ignores %s, which would leave gaps in the archive: remove it, and restart the agent",
+			"the agent ignores %s, which would leave gaps in the archive: "+
+				"remove it from the agent's file, and restart the agent",
 			strings.Join(info.UnsafeOptions, ", "))
 	} else {
 		k.local.Warnings().Clear(local.TopicBackupOptions)

@@ -58,7 +58,7 @@ func TestErrorIsNotTheEndOfTheArchive(t *testing.T) {
 func TestListCommandMustDescribeEachBackup(t *testing.T) {
 	const times = `"started": "2026-01-01T00:00:00Z", "finished": "2026-01-01T00:01:00Z"`
 	list := func(output string) (Info, error) {
-		return commandTool{commands: Commands{List: shellWords("echo", output)}}.Info(t.Context())
+		return commandTool{commands: Commands{List: ShellWords("echo", output)}}.Info(t.Context())
 	}
 	info, err := list(`{"name": "a", "timeline": 1, "start_lsn": 40, "stop_lsn": "1/A", "system_id": "7", ` +
 		times + `}`)

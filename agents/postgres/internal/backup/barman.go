@@ -105,7 +105,7 @@ func (b *Barman) install(dir string, secrets map[string]string) error {
 	var text string
 	for _, name := range slices.Sorted(maps.Keys(variables)) {
 		if variables[name] != "" {
-			text += "export " + name + "=" + shellWords(variables[name]) + "\n"
+			text += "export " + name + "=" + ShellWords(variables[name]) + "\n"
 		}
 	}
 	return installFile(filepath.Join(dir, barmanEnvironmentFile), text)
@@ -209,7 +209,7 @@ func (t barmanTool) Restore(ctx context.Context, name, dir string, tablespaces m
 		}
 		options = append(options, "--tablespace="+s.name+":"+tablespaces[s.oid])
 	}
-	if err := t.restoreWith(ctx, t.command("restore", options...)+" "+shellWords(name, dir), name, dir); err != nil {
+	if err := t.restoreWith(ctx, t.command("restore", options...)+" "+ShellWords(name, dir), name, dir); err != nil {
 		return err
 	}
 	for _, location := range tablespaces {
@@ -278,7 +278,7 @@ func (t barmanTool) command(program string, options ...string) string {
 		argv = append(argv, "--endpoint-url="+t.config.EndpointURL)
 	}
 	argv = append(argv, t.config.URL, t.serverName())
-	return ". " + shellWords(filepath.Join(t.dir, barmanEnvironmentFile)) + " && exec " + shellWords(argv...)
+	return ". " + ShellWords(filepath.Join(t.dir, barmanEnvironmentFile)) + " && exec " + ShellWords(argv...)
 }
 
 func (t barmanTool) serverName() string { return fmt.Sprintf("%s-%d", t.server.Group, t.server.Shard) }

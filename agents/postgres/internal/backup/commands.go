@@ -201,5 +201,5 @@ func (t commandTool) run(ctx context.Context, key, command, dir string, variable
 // exports returns the start of a shell command that sets variables, and those that name the shard.
 func (t commandTool) exports(variables ...string) string {
 	shard := []string{"CAIRN_GROUP=" + t.server.Group, fmt.Sprint("CAIRN_SHARD=", t.server.Shard)}
-	return "export " + shellWords(append(shard, variables...)...) + "; "
+	return "export " + ShellWords(append(shard, variables...)...) + "; "
 }

@@ -119,11 +119,11 @@ func (p pgBackRest) String() string { return "pgBackRest stanza " + p.stanza() }
 
 // ArchiveCommand overrides queueOption.
 func (p pgBackRest) ArchiveCommand() string {
-	return escapePercent(shellWords(p.argv("archive-push", p.dataOption(), "--reset-"+queueOption)...)) + " %p"
+	return escapePercent(ShellWords(p.argv("archive-push", p.dataOption(), "--reset-"+queueOption)...)) + " %p"
 }
 
 func (p pgBackRest) RestoreCommand() string {
-	get := shellWords(p.argv("archive-get", p.dataOption(), "--no-archive-async")...)
+	get := ShellWords(p.argv("archive-get", p.dataOption(), "--no-archive-async")...)
 	return stopOnError(escapePercent(get)+" %f %p", fmt.Sprint(exitNotFound))
 }
 

@@ -80,8 +80,8 @@ func exitCode(err error) int {
 	return -1
 }
 
-// shellWords quotes words for the shell, and joins them.
-func shellWords(words ...string) string {
+// ShellWords quotes words for the shell, and joins them.
+func ShellWords(words ...string) string {
 	var quoted []string
 	for _, word := range words {
 		if !plainWord.MatchString(word) {

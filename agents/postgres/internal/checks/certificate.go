@@ -36,15 +36,22 @@ func (w *Watcher) verifyCertificate(ctx context.Context, want *conf.Settings, v 
 	return nil
 }
 
-// checkExpiry warns if the node has missed the renewal of the certificate.
-func (w *Watcher) checkExpiry() {
-	c := w.local.Machine().Account.Certificate()
-	if c == nil || w.local.Settings().TLS() == conf.TLSOff || time.Until(c.Leaf.NotAfter) > expiryWarning {
+// checkRenewal warns if the agent cannot store a new certificate, or if the node has missed the renewal.
+func (w *Watcher) checkRenewal() {
+	account, cfg := w.local.Machine().Account, w.local.Config()
+	c, failure := account.Certificate(), account.StoreFailure()
+	switch {
+	case w.local.Settings().TLS() == conf.TLSOff:
 		w.local.Warnings().Clear(local.TopicCertificate)
-		return
+	case failure != nil:
+		w.local.Warnings().Set(local.TopicCertificate,
+			"the agent cannot store the certificates that the node has sent: "+w.local.DescribeWriteError(failure))
+	case c != nil && time.Until(c.Leaf.NotAfter) <= expiryWarning:
+		w.local.Warnings().Setf(local.TopicCertificate,
+			"the server's certificate is valid only until %s, and the node has sent no newer one: "+
+				"if the node is running, run cairn ca rotate --group %s",
+			c.Leaf.NotAfter.UTC().Format(time.DateTime+" MST"), cfg.Group)
+	default:
+		w.local.Warnings().Clear(local.TopicCertificate)
 	}
-	w.local.Warnings().Setf(local.TopicCertificate,
-		"the server's certificate is valid only until %s, and the node has "+
-			"not renewed it: check the clock, and run cairn ca rotate --group %s",
-		c.Leaf.NotAfter.UTC().Format(time.DateTime+" MST"), w.local.Config().Group)
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"maps"
 	"slices"
 	"strings"
@@ -109,15 +108,7 @@ func (d *databaseChecker) checkWrite() {
 		d.local.Warnings().Clear(local.TopicWrite)
 		return
 	}
-	d.local.Warnings().Setf(local.TopicWrite, "a test write to %s has failed: %v", s.Data, rootCause(err))
-}
-
-// rootCause omits the name of the temporary file, which would change the warning with each attempt.
-func rootCause(err error) error {
-	if e, ok := errors.AsType[*fs.PathError](err); ok {
-		return e.Err
-	}
-	return err
+	d.local.Warnings().Set(local.TopicWrite, "a test write has failed: "+d.local.DescribeWriteError(err))
 }
 
 // checkAll checks the databases until ctx ends: first the faulty ones, and then those that have waited longest. A
@@ -190,6 +181,9 @@ func (d *databaseChecker) checkDatabase(ctx context.Context, name string) (resul
 	err := dialer.LoginAsClient(ctx, dialer.LocalConninfo(d.local.Server().ReadPIDFile())+" "+option)
 	if isFault(err) {
 		result.problem = fmt.Sprintf("database %s refuses logins: %s", name, loginReason(err))
+		if !d.local.State().IsPrimary() {
+			result.problem += ": if the cause is in this copy's files, run " + d.local.RebuildCommand()
+		}
 		return result, nil
 	}
 	conn, err := dialer.Connect(ctx, option, fmt.Sprint("lock_timeout=", session.LockTimeout.Milliseconds()))
@@ -219,10 +213,10 @@ func tryLocalObjects(ctx context.Context, conn *pgx.Conn) (problem string, _ err
 	for _, o := range objects {
 		if o.HasChanged {
 			return o.Name + " has another version on this machine, so indexes may give wrong results: " +
-				"install the same locales everywhere, or reindex and refresh the version", nil
+				"install the same locales everywhere, and if this warning stays, reindex and refresh the version", nil
 		}
 		if _, err := conn.Exec(ctx, o.Use); isFault(err) {
-			return o.Name + " fails: " + loginReason(err), nil
+			return o.Name + " fails: " + loginReason(err) + ": install its locale or its files", nil
 		} else if err != nil {
 			return "", err
 		}
@@ -283,9 +277,11 @@ func (d *databaseChecker) report() bool {
 	d.mu.Lock()
 	for l, path := range paths {
 		if path == "" {
-			problems["library "+l.Name] = fmt.Sprintf("the library %q of %s is not installed", l.Name, l.NeededBy)
+			problems["library "+l.Name] = fmt.Sprintf("the library %q of %s is not installed: install it",
+				l.Name, l.NeededBy)
 		} else if cause := d.linkage[path]; cause != "" {
-			problems["library "+l.Name] = fmt.Sprintf("the library %s of %s %s", path, l.NeededBy, cause)
+			problems["library "+l.Name] = fmt.Sprintf("the library %s of %s %s: install it again, with what it needs",
+				path, l.NeededBy, cause)
 		}
 	}
 	for name, result := range d.databases {

@@ -7,7 +7,6 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
@@ -41,27 +40,31 @@ func (l *loopbackCheck) run(ctx context.Context, in *local.Instance) {
 		if own.IsLoopback() && slices.ContainsFunc(c.Members, isRemote) {
 			_, overridden := in.Settings().Load().Parameters["listen_addresses"]
 			overridden = overridden || len(in.VirtualIPs()) > 0 || in.Adopts()
-			in.Warnings().Set(local.TopicLoopback, loopbackWarning(in.Config(), own, overridden))
+			in.Warnings().Set(local.TopicLoopback, loopbackWarning(in, own, overridden))
 		}
 	}
 }
 
 // loopbackWarning names what listens on a loopback address by mistake, or returns "". overridden is true if the
-// server's listen_addresses does not come from cfg.Listen.
-func loopbackWarning(cfg *conf.Config, address netip.Addr, overridden bool) string {
+// server's listen_addresses does not come from conf.Config.Listen.
+func loopbackWarning(in *local.Instance, address netip.Addr, overridden bool) string {
+	cfg := in.Config()
+	// The node publishes listen when it starts, and a primary learns the other copies' endpoints when it is elected.
+	changeListen := "give listen this machine's IP address, restart both the agent and the node, " +
+		"and then run cairn shard transfer " + in.Name()
 	host, _, _ := net.SplitHostPort(cfg.Listen)
 	httpHost, _, _ := net.SplitHostPort(cfg.HTTP)
 	unreachable := "PostgreSQL"
 	switch {
 	case host == address.String():
-		return fmt.Sprintf("other machines cannot reach %s: correct listen, and restart the agent", cfg.Listen)
+		return fmt.Sprintf("other machines cannot reach %s: %s", cfg.Listen, changeListen)
 	case overridden && httpHost != host:
 		return ""
 	case overridden:
 		unreachable = "the health checks"
 	}
 	return fmt.Sprintf("%s resolves to %s on its own machine, so other machines cannot reach %s: "+
-		"correct /etc/hosts or give listen an IP address, and restart the agent", host, address, unreachable)
+		"correct /etc/hosts and restart the agent, or %s", host, address, unreachable, changeListen)
 }
 
 // resolveHost returns an address of a HOST:PORT, or the zero address. The result is a loopback address only if the host

@@ -47,7 +47,7 @@ func (w *Watcher) measure(ctx context.Context) {
 				"move it away, or give it to the user %s",
 				unreadable, w.local.Machine().Account.Superuser)
 		}
-		w.local.Warnings().Set(local.TopicSecrets, w.local.Config().ExposedSecrets())
+		w.local.Warnings().Set(local.TopicSecrets, w.local.Config().ExposedSecrets(w.local.Machine().Account.Superuser))
 		w.local.Warnings().Set(local.TopicStopped, w.local.Server().CheckProcesses())
 		if err := w.archive.ReviewDamage(ctx); err != nil && ctx.Err() == nil {
 			w.local.Log().Warn("cannot check the pages that were damaged", "error", err)

@@ -65,15 +65,19 @@ func (i *inspector) checkPassword(verifier string) (works bool) {
 	}
 	stored, err := conf.ReadPassword(path)
 	if err == nil && i.storedMatch.check(stored, verifier) && stored != i.local.Dialer().Password() {
-		err = i.local.Dialer().UsePassword(stored)
+		if err := i.local.Dialer().UsePassword(stored); err != nil {
+			i.local.Log().Warn("cannot store the new password for the WAL receiver", "error", err)
+		}
 	}
 	works = i.usedMatch.check(i.local.Dialer().Password(), verifier)
 	switch {
 	case err != nil:
-		i.local.Warnings().Setf(local.TopicPassword, "the agent would not start again: password_file: %v", err)
+		i.local.Warnings().Setf(local.TopicPassword, "the agent would not start again: password_file: %v: "+
+			"put the password of role cairn into that file, and let the user %s read it",
+			err, i.local.Machine().Account.Superuser)
 	case works && stored != i.local.Dialer().Password():
-		i.local.Warnings().Setf(local.TopicPassword,
-			"%s has a new password, but the agent still uses the previous one: %s", path, setPassword)
+		i.local.Warnings().Setf(local.TopicPassword, "%s has a new password, but the agent still uses the previous "+
+			"one: write the new one to that file on all nodes, and then %s", path, setPassword)
 	default:
 		i.local.Warnings().Clear(local.TopicPassword)
 	}

@@ -63,7 +63,7 @@ func (i *inspector) checkReplay(ctx context.Context, conn *pgx.Conn) (string, er
 	paused, first := cause == PausedByHand, !i.replayChecked
 	i.replayChecked = true
 	if i.watcher.replayPaused.Swap(paused) && !paused && first {
-		i.watcher.ReportResumed()
+		i.watcher.ReportResumed("when this copy changed its role or its primary")
 	}
 	if paused {
 		return ErrReplayPaused.Error(), nil
@@ -71,8 +71,8 @@ func (i *inspector) checkReplay(ctx context.Context, conn *pgx.Conn) (string, er
 	return "", nil
 }
 
-// ReportResumed tells the operator that the agent has ended a pause of the replay.
-func (w *Watcher) ReportResumed() {
-	w.local.Warnings().SetTemporarily(local.TopicResumed,
-		"the paused replay was resumed, because the shard needed this copy")
+// ReportResumed warns that a pause of the replay has ended. occasion completes the sentence.
+func (w *Watcher) ReportResumed(occasion string) {
+	w.local.WarnOfEvent(local.TopicResumed, "the paused replay was resumed "+occasion+
+		": to protect the next pause, also run cairn shard pause "+w.local.Name())
 }

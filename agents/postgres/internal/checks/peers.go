@@ -59,7 +59,7 @@ func (w *Watcher) watchPeers(ctx context.Context, e shard.Epoch) {
 			switch p := probes[replica]; {
 			case p.failures > 0 && p.failures < minPeerFailures:
 			case p.isOwn:
-				warning = p.finding.Text
+				warning = p.finding.String()
 			default:
 				findings.ByReplica[replica] = findingOf(p, probes)
 			}
@@ -80,7 +80,7 @@ func (w *Watcher) watchPeers(ctx context.Context, e shard.Epoch) {
 		}
 		for _, finding := range findings.ByReplica {
 			if !isWritten { // the standby does not learn of it
-				warning = max(warning, finding.Text)
+				warning = max(warning, finding.String())
 			}
 		}
 		w.local.Warnings().Set(local.TopicPeers, warning)
@@ -151,12 +151,29 @@ func (w *Watcher) probeStandby(ctx context.Context, m shard.Member, p *peerProbe
 	case e != nil && e.Op == "dial":
 		p.isClosed = true
 		p.finding.Remedy = "check the firewall, and listen_addresses"
-	case session.HasCode(err, session.TooManyConnections), session.IsUnanswered(err):
-		p.finding.Effect = shard.Degraded // a promotion ends the sessions and the locks that are in its way
+	case session.HasCode(err, session.TooManyConnections):
+		p.finding.Effect = shard.Degraded // a promotion ends the sessions that are in its way
+		p.finding.Remedy = "end some sessions of that standby, or raise max_connections or max_wal_senders"
+	case session.IsUnanswered(err):
+		p.finding.Effect = shard.Degraded // a promotion releases the locks that are in its way
+		p.finding.Remedy = "check the load of that standby, and pg_locks there"
 	default: // if the primary's own server refuses the same login, its password or certificate is the likely cause
 		own := w.local.Dialer().LoginAsFollower(ctx, w.local.Config().Listen)
 		p.isOwn = own != nil && !session.HasCode(own, session.TooManyConnections)
+		p.finding.Remedy = refusalRemedy(err, p.isOwn)
 	}
+}
+
+// refusalRemedy returns what to do about a standby that has refused the primary's login.
+func refusalRemedy(err error, isOwn bool) string {
+	switch {
+	case isOwn:
+		return "the primary's own server refuses that login too, so correct the error on the primary"
+	case session.HasCode(err, session.InvalidAuthorization):
+		return "check that the key peers in the file of the standby's agent admits all nodes, and restart that agent " +
+			"if you change it"
+	}
+	return "correct that error on the standby"
 }
 
 // ReadPeerFinding lets a standby take over what its primary has found out about it. The previous finding stays until

@@ -172,7 +172,7 @@ func (w *Watcher) InspectSettings(
 	hasModule, weakened := rows[0].HasModule, rows[0].Weakened
 	if weakened != "" {
 		w.local.Warnings().Setf(local.TopicSettings, "%s, so a failover may lose acknowledged commits: "+
-			"remove it from the declaration or from the server's files, and reload them", weakened)
+			"set it to null in the declaration, or remove it from the server's files and reload them", weakened)
 	} else {
 		w.local.Warnings().Clear(local.TopicSettings)
 	}
@@ -186,13 +186,17 @@ func (w *Watcher) InspectSettings(
 	})
 	const risks = "without the module, a former primary can serve stale reads, " +
 		"and a cancelled commit can become visible before a standby has it"
-	switch {
+	switch programs := w.local.Server().Programs(); {
 	case hasModule:
 		w.local.Warnings().Clear(local.TopicModule)
-	case w.local.Server().Programs().Module == "":
-		w.local.Warnings().Setf(local.TopicModule, risks+": run cairn-postgres install-module, and restart the agent")
+	case w.local.Config().Module == "none":
+		w.local.Warnings().Setf(local.TopicModule,
+			risks+": remove the key module from the agent's file, and restart the agent")
+	case programs.Module == "":
+		w.local.Warnings().Setf(local.TopicModule,
+			risks+": run cairn-postgres install-module --bin-dir %s, and restart the agent", programs.Bin)
 	default:
-		w.local.Warnings().Setf(local.TopicModule, risks+": it is loaded at the next restart")
+		w.local.Warnings().Setf(local.TopicModule, risks+": it is loaded when the server restarts %s", restartHint)
 	}
 	pending, err := session.PendingRestart(ctx, conn)
 	if w.local.Server().BinaryReplaced() {

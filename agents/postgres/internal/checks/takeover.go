@@ -57,7 +57,7 @@ func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
 	}
 	checkedAt := time.Now()
 	for tasks.Wait(ctx, tasks.Aligned(tasks.UpkeepInterval)) == nil {
-		w.checkExpiry()
+		w.checkRenewal()
 		var err error
 		if w.local.State().Phase == durable.Whole {
 			err = i.inspect(ctx)
@@ -67,9 +67,18 @@ func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
 			w.local.Warnings().Clear(local.TopicUnchecked)
 		} else if ctx.Err() == nil && time.Since(checkedAt) > uncheckedAfter {
 			w.local.Warnings().Setf(local.TopicUnchecked,
-				"the agent cannot check whether a failover would work: %v", err)
+				"the agent cannot check whether a failover would work: %v: %s", err, w.inspectionRemedy(err))
 		}
 	}
+}
+
+func (w *Watcher) inspectionRemedy(err error) string {
+	if !session.HasCode(err, session.LockNotAvailable) {
+		return "correct that error, which " + w.local.Server().LogFile + " may explain"
+	}
+	const holders = "select pid, relation::regclass from pg_locks where granted and mode = 'AccessExclusiveLock'"
+	return "end the transaction that holds the lock, which you find on the primary with " +
+		w.local.SQLCommand("" /* database */, holders)
 }
 
 func (i *inspector) inspect(task context.Context) error {
@@ -164,21 +173,28 @@ func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
 // checkSubscriptions warns if a primary confirms rows to a publisher before its standbys have them. The module prevents
 // that, and shows it with the parameter cairn.guards_workers.
 func (i *inspector) checkSubscriptions(ctx context.Context, conn *pgx.Conn) error {
-	var names []string
-	if err := conn.QueryRow(ctx, `
-		select array_agg(subname::text order by subname) from pg_subscription
+	found, err := session.QueryAll[struct{ Database, Name string }](ctx, conn, `
+		select datname::text, quote_ident(subname) from pg_subscription join pg_database d on d.oid = subdbid
 		where subenabled and lower(subsynccommit) not in ('on', 'true', 'yes', '1', 'remote_apply')
 		      and not pg_is_in_recovery() and current_setting('synchronous_standby_names') <> ''
-		      and current_setting('cairn.guards_workers', true) is null`).Scan(&names); err != nil {
+		      and current_setting('cairn.guards_workers', true) is null
+		order by 1, 2`)
+	if err != nil {
 		return err
 	}
-	if len(names) == 0 {
+	if len(found) == 0 {
 		i.local.Warnings().Clear(local.TopicSubscriptions)
 		return nil
 	}
+	var names, commands []string
+	for _, s := range found {
+		names = append(names, s.Name)
+		statement := "alter subscription " + s.Name + " set (synchronous_commit = on)"
+		commands = append(commands, i.local.SQLCommand(s.Database, statement))
+	}
 	i.local.Warnings().Setf(local.TopicSubscriptions,
-		"a failover may lose rows of subscription %s, because the server lacks the current "+
-			"module: run ALTER SUBSCRIPTION … SET (synchronous_commit = on)", strings.Join(names, ", "))
+		"a failover may lose rows of subscription %s, because the server lacks the current module: run %s",
+		strings.Join(names, ", "), strings.Join(commands, " && "))
 	return nil
 }
 
@@ -215,7 +231,8 @@ func (i *inspector) checkVirtualIPs(ctx context.Context, conn *pgx.Conn) (proble
 		if err := routing.CheckAddress(address); err != nil {
 			problem = routing.VirtualIPProblem(address, err)
 		} else if !listensOnAll(listen, address) {
-			problem = routing.VirtualIPProblem(address, fmt.Errorf("listen_addresses is %q: set it to '*'", listen))
+			problem = routing.VirtualIPProblem(address, fmt.Errorf("listen_addresses is %q: "+
+				"set it to '*' in the parameters of the agent's file, and restart the agent", listen))
 		}
 	}
 	if i.local.State().IsPrimary() {

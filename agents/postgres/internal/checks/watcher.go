@@ -38,7 +38,8 @@ func NewWatcher(in *local.Instance, k *archive.Keeper) *Watcher {
 func (w *Watcher) StartTask(c shard.Copy, f func(context.Context) error) {
 	w.local.Observe(func(o *local.Observation) { o.Failure = "" })
 	w.local.Warnings().Clear(local.TopicPeers)
-	if c.Leader.Replica == c.Replica { // these compare a standby with its primary
+	w.local.Warnings().Clear(local.TopicUnusableSlots) // only a primary updates it
+	if c.Leader.Replica == c.Replica {                 // these compare a standby with its primary
 		w.local.Observe(func(o *local.Observation) { o.PeerFinding = shard.Condition{} })
 		w.local.Warnings().Clear(local.TopicDifferences)
 		w.local.Warnings().Clear(local.TopicShortfalls)

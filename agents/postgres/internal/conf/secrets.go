@@ -5,7 +5,6 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
@@ -23,7 +22,8 @@ var (
 )
 
 // ExposedSecrets describes the secrets of the backup tool or the hook that every account can read, or returns "".
-func (c *Config) ExposedSecrets() string {
+// user is the account of the servers.
+func (c *Config) ExposedSecrets(user string) string {
 	files, commands := []string{c.File()}, []string{c.OnRoleChange, c.Parameters["archive_command"]}
 	for _, tool := range []*backup.Config{c.Backup, c.RestoreFrom} {
 		if tool == nil {
@@ -40,14 +40,21 @@ func (c *Config) ExposedSecrets() string {
 			continue
 		}
 		content, _ := os.ReadFile(path) // if the agent cannot read the file, then not every account can
-		if secretOption.Match(content) {
-			problems = append(problems, fmt.Sprintf("every account on this machine can read the repository's keys "+
-				"in %s: run chgrp cairn-agent %[1]s && chmod 640 %[1]s, and change the keys", path))
+		if !secretOption.Match(content) {
+			continue
 		}
+		assign := "chown " + user // outside the agent's unit, this user lacks the group cairn-agent
+		if path == c.File() {
+			assign = "chgrp cairn-agent" // the node reads this file too
+		}
+		problems = append(problems, fmt.Sprintf("every account on this machine can read the repository's keys "+
+			"in %s: run %s %s && chmod 640 %[3]s, and change the keys", path, assign, backup.ShellWords(path)))
 	}
-	if slices.ContainsFunc(commands, secretVariable.MatchString) {
-		problems = append(problems, "a command in the agent's file contains a secret, which every account on this "+
-			"machine sees in the list of processes: let the command read it from a file, and restart the agent")
+	if match := secretVariable.FindString(strings.Join(commands, "\n")); match != "" {
+		name, _, _ := strings.Cut(match, "=")
+		problems = append(problems, fmt.Sprintf("a command in the agent's file contains the value of %s, which every "+
+			"account on this machine sees in the list of processes: put the value into a file that only the user %s "+
+			"can read, write %[1]s=$(cat FILE) in the command, and restart the agent", name, user))
 	}
 	return strings.Join(problems, "; ")
 }

@@ -108,7 +108,8 @@ func (f FileSettings) CheckExpiry(s server.Server, now time.Time) string {
 			continue
 		}
 		if now.After(c.NotAfter) {
-			return fmt.Sprintf("the certificate in %s has expired on %s", path, c.NotAfter.UTC().Format(time.DateOnly))
+			return fmt.Sprintf("the certificate in %s has expired on %s: renew it",
+				path, c.NotAfter.UTC().Format(time.DateOnly))
 		}
 		break
 	}

@@ -25,7 +25,7 @@ import (
 // Cairn's quorum rule.
 
 // ErrReleased is the answer of a copy that was handed back to the operator.
-var ErrReleased = errors.New("the server was released: drop its shard group")
+var ErrReleased = errors.New("the server was released: release those of all nodes, and then drop the shard group")
 
 // ForeignServer is a running server that the agent does not manage yet.
 type ForeignServer struct {

@@ -24,6 +24,7 @@ const (
 	TopicDrift            health.Topic = "drift"
 	TopicSlots            health.Topic = "slots"
 	TopicOrphanedSlots    health.Topic = "orphaned-slots"
+	TopicUnusableSlots    health.Topic = "unusable-slots"
 	TopicUnreadable       health.Topic = "unreadable"
 	TopicPassword         health.Topic = "password"
 	TopicCertificate      health.Topic = "certificate"
@@ -67,6 +68,11 @@ func (in *Instance) Notify() {
 	if c := in.LatestCopy(); c != nil && c.Notify != nil {
 		c.Notify()
 	}
+}
+
+// WarnOfEvent sets a warning about a past event. A reload of the agent's file dismisses it.
+func (in *Instance) WarnOfEvent(t health.Topic, text string) {
+	in.warnings.SetTemporarily(t, text, "cairn-postgres reload on this machine")
 }
 
 // Conditions returns shard.Status.Conditions. It reads only memory.

@@ -152,6 +152,19 @@ func (in *Instance) member() shard.Member {
 	return shard.Member{}
 }
 
+// Node returns the copy's node as the commands of cairn accept it, or a placeholder if Cairn has not named it yet.
+func (in *Instance) Node() string {
+	if node := in.member().Node; node != 0 {
+		return fmt.Sprint("n", node)
+	}
+	return "NODE"
+}
+
+// RebuildCommand returns the command with which an operator replaces this copy.
+func (in *Instance) RebuildCommand() string {
+	return fmt.Sprintf("cairn shard rebuild %s --node %s", in.Name(), in.Node())
+}
+
 // isUpstream reports whether an endpoint is that of the foreign primary that the copy follows, or has last followed.
 func (in *Instance) isUpstream(endpoint string) bool {
 	c := in.LatestCopy()
@@ -187,12 +200,12 @@ func (in *Instance) CheckData(ctx context.Context) error {
 		return in.Record(durable.DataVanished{})
 	case otherCluster:
 		return tasks.Refuse(
-			"%s belongs to another cluster (system identifier %d, not %d): move it away, or run cairn shard rebuild",
-			in.server.Data, dir.systemID, st.SystemID)
+			"%s belongs to another cluster (system identifier %d, not %d): move it away, or run %s",
+			in.server.Data, dir.systemID, st.SystemID, in.RebuildCommand())
 	case promotedByHand:
 		// Its timeline may collide with one that Cairn assigns, so the server must neither lead nor follow.
-		refused := tasks.Refuse("%s was promoted by hand, and was stopped: "+
-			"run cairn shard rebuild, which keeps this data", in.server.Data)
+		refused := tasks.Refuse("%s was promoted by hand, and was stopped: run %s, which keeps this data",
+			in.server.Data, in.RebuildCommand())
 		return errors.Join(refused, in.server.Stop(ctx))
 	}
 	return nil

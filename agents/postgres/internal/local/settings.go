@@ -169,8 +169,8 @@ func (in *Instance) writeHBA(path string) (changed bool, err error) {
 	rules := in.machine.HBARules(in.machine.Settings.Load())
 	// in.written is nil if the agent has replaced the files since it wrote them.
 	if found := hbaBlock.FindString(string(old)); in.written != nil && found != "" && found != in.writtenRules {
-		in.warnings.SetTemporarily(TopicRules, "reverted a change of pg_hba.conf in the agent's block: "+
-			"add rules below it, or to pg_hba in the agent's file")
+		in.WarnOfEvent(TopicRules, "reverted a change of pg_hba.conf in the agent's block: "+
+			"add the rule to pg_hba in the declaration, or to pg_hba in the agent's file, whose rules come last")
 	}
 	withRules := func(old string) string { return rules + hbaBlock.ReplaceAllString(old, "") }
 	if withRules(string(old)) != string(old) {
@@ -225,8 +225,8 @@ func (in *Instance) writeParameters(p map[string]string) (changed bool, err erro
 	in.written = p
 	if len(tampered) > 0 {
 		slices.Sort(tampered)
-		in.warnings.SetTemporarily(TopicDrift, "reverted ALTER SYSTEM for "+strings.Join(tampered, ", ")+
-			": change the document or the agent's configuration file instead")
+		in.WarnOfEvent(TopicDrift, "reverted a change of "+strings.Join(tampered, ", ")+" in "+conf.AutoFile+
+			": set parameters in the declaration or in the agent's file instead")
 	}
 	return changed || autoChanged, nil
 }

@@ -38,7 +38,8 @@ func (in *Instance) AdvanceStamp() shard.Stamp {
 	defer in.stamping.Unlock()
 	stamp, err := in.advanceIfActive()
 	if err != nil {
-		in.warnings.Setf(TopicStamp, "a restored backup of this copy may go unnoticed: %v", err)
+		in.warnings.Setf(TopicStamp, "cannot update the stamp of this copy, so a restored backup of it may go "+
+			"unnoticed: %s", in.DescribeWriteError(err))
 		return 0
 	}
 	in.warnings.Clear(TopicStamp)

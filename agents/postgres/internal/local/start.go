@@ -77,7 +77,8 @@ func (in *Instance) PrepareStart(ctx context.Context) (control map[string]string
 	}
 	in.warnings.Clear(TopicWALDirectory)
 	if err := in.placeWAL(); err != nil {
-		in.warnings.Setf(TopicWALDirectory, "the WAL stays in the data directory until the next start: %v", err)
+		in.warnings.Setf(TopicWALDirectory, "the WAL stays in the data directory: %v; "+
+			"after you have corrected that, restart the agent", err)
 	}
 	if err := in.resize(); err != nil {
 		in.log.Warn("cannot size the server", "error", err)
@@ -91,7 +92,7 @@ func (in *Instance) CheckPort() error {
 	if _, unresolved := errors.AsType[*net.DNSError](err); unresolved {
 		return tasks.Refuse("cannot resolve the host of listen: %w", err)
 	} else if err != nil {
-		return tasks.Refuse("%w: stop the process that uses the port, or change listen", err)
+		return tasks.Refuse("%w: stop the process that uses the port", err)
 	}
 	return l.Close()
 }

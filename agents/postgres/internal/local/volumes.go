@@ -13,7 +13,6 @@ import (
 	"syscall"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
-	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
@@ -41,14 +40,16 @@ const dropMarkerSuffix = ".drop"
 
 // volume is a directory of a server that is outside its data directory.
 type volume struct {
-	dir    string
-	record stampFile // its name ends with "wal", or with the OID of the tablespace
+	dir     string
+	record  stampFile // its name ends with "wal", or with the OID of the tablespace
+	rebuild string    // the command that a refusal recommends
 }
 
-func volumesOf(s server.Server) (all []volume) {
+func (in *Instance) volumes() (all []volume) {
+	s := in.server
 	add := func(name, dir string) {
 		record := stampFile(s.Path(stampPath + "-" + name))
-		all = append(all, volume{dir: dir, record: record})
+		all = append(all, volume{dir: dir, record: record, rebuild: in.RebuildCommand()})
 	}
 	for _, link := range s.TablespaceLinks() {
 		add(filepath.Base(link.Path), filepath.Join(link.Location, s.VersionDir()))
@@ -68,7 +69,7 @@ func volumesOf(s server.Server) (all []volume) {
 //
 // It does not wait for stampVolumes, which may hang. So it can miss a stamp that is being renamed, until the next try.
 func (in *Instance) checkVolumes() error {
-	for _, v := range volumesOf(in.server) {
+	for _, v := range in.volumes() {
 		stamps, err := v.read()
 		if err != nil {
 			return err
@@ -94,7 +95,7 @@ func (in *Instance) stampVolumes() error {
 	if !hasOwnStamp(state) && !isRecovering {
 		return nil
 	}
-	for _, v := range volumesOf(in.server) {
+	for _, v := range in.volumes() {
 		stamps, err := v.read()
 		if err != nil {
 			return err
@@ -130,7 +131,7 @@ func (v volume) read() (volumeStamps, error) {
 	}
 	entries, err := os.ReadDir(v.dir)
 	if errors.Is(err, fs.ErrNotExist) {
-		return volumeStamps{}, tasks.Refuse("%s is missing: mount its disk, or run cairn shard rebuild", v.dir)
+		return volumeStamps{}, tasks.Refuse("%s is missing: mount its disk, or run %s", v.dir, v.rebuild)
 	}
 	for _, e := range entries {
 		digits, isStamp := strings.CutPrefix(e.Name(), volumeStampPrefix)
@@ -164,7 +165,7 @@ func (v volume) check(stamps volumeStamps) error {
 		return nil
 	}
 	return tasks.Refuse("%s does not match the data directory, as if one of them was restored from a snapshot: "+
-		"mount the right disk, or run cairn shard rebuild", v.dir)
+		"mount the right disk, or run %s", v.dir, v.rebuild)
 }
 
 // write replaces the present stamp of the volume, which is 0 if it has none.

@@ -51,7 +51,7 @@ func TestServerDoesNotStartOnVolumeOfAnotherAge(t *testing.T) {
 			must(t, os.Rename(volume+".current", volume))
 			must(t, in.checkVolumes())
 
-			v := volumesOf(in.server)[0]
+			v := in.volumes()[0]
 			stamps, err := v.read()
 			must(t, err)
 			must(t, v.write(stamps.present, stamps.present+1)) // the agent crashes right after this step
@@ -94,7 +94,7 @@ func TestServerStartsAfterFailedDropOfTablespace(t *testing.T) {
 		}
 	}
 	must(t, in.stampVolumes())
-	v := volumesOf(in.server)[0]
+	v := in.volumes()[0]
 	first, err := v.read()
 	must(t, err)
 

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/backup"
 	"github.com/cairndb/cairn/shard/supervisor/datadir"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
@@ -73,7 +74,8 @@ func (in *Instance) checkWALDisk() error {
 		return nil
 	}
 	if _, err := disk.WriteFile(marker, ""); err != nil {
-		return fmt.Errorf("wal_directory: %w: create or mount it, for the user %s", err, in.machine.Account.Superuser)
+		return fmt.Errorf("wal_directory: %w: mount its disk, and run install -d -m 700 -o %s %s", err,
+			in.machine.Account.Superuser, backup.ShellWords(in.machine.Cfg.WALDirectory))
 	}
 	return errors.Join(disk.RemoveFile(link), os.Symlink(marker, link))
 }

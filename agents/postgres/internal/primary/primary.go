@@ -231,7 +231,8 @@ func (p *Task) sample(ctx context.Context, conn *pgx.Conn) error {
 		p.quorumAt = time.Now()
 		p.local.Warnings().Clear(local.TopicProblem)
 	} else if time.Since(p.quorumAt) > local.StuckAfter {
-		p.local.Warnings().Setf(local.TopicProblem, "commits wait, because too few standbys stream")
+		p.local.Warnings().Set(local.TopicProblem,
+			"commits wait, because too few standbys stream: start their nodes, or resolve their warnings")
 	}
 	if !quorate && (!p.term.Established.Load() || time.Since(p.quorumAt) > local.StuckAfter) &&
 		!p.local.State().Paused {

@@ -16,7 +16,10 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-const insufficientResources = "53" // class of SQLSTATE
+const (
+	insufficientResources      = "53" // class of SQLSTATE
+	configurationLimitExceeded = "53400"
+)
 
 // slotNames returns the physical slots that the primary c needs for the other members.
 func slotNames(c shard.Copy) []string {
@@ -49,7 +52,7 @@ func (p *Task) ensureSlots(ctx context.Context, conn *pgx.Conn) error {
 	err := ensureSlots(ctx, conn, *p.term.Members.Load())
 	if e, ok := errors.AsType[*pgconn.PgError](err); ok && strings.HasPrefix(e.Code, insufficientResources) {
 		p.lacksSlots.Store(true)
-		p.local.Warnings().Setf(local.TopicSlots, "a new copy waits for its slot: %s", e.Message)
+		p.local.Warnings().Setf(local.TopicSlots, "a copy waits for its slot: %s: %s", e.Message, p.slotRemedy(e))
 		return nil
 	}
 	if err == nil && p.lacksSlots.Swap(false) {
@@ -58,22 +61,39 @@ func (p *Task) ensureSlots(ctx context.Context, conn *pgx.Conn) error {
 	return err
 }
 
+// slotRemedy returns what to do about an error of the class insufficientResources.
+func (p *Task) slotRemedy(e *pgconn.PgError) string {
+	if e.Code != configurationLimitExceeded {
+		return "make room on this machine, or run cairn shard transfer " + p.local.Name()
+	}
+	return fmt.Sprintf("raise max_replication_slots, or list the slots with %s, and drop one with %s",
+		p.local.SQLCommand("" /* database */, "select slot_name, active from pg_replication_slots"),
+		p.dropCommand("NAME"))
+}
+
+func (p *Task) dropCommand(slot string) string {
+	return p.local.SQLCommand("" /* database */, "select pg_drop_replication_slot('"+slot+"')")
+}
+
 // repairSlots creates missing slots, and replaces those that have exceeded max_slot_wal_keep_size. Their standbys are
-// cloned when they return.
+// cloned when they return. It only reports the unusable slots of users.
 func (p *Task) repairSlots(ctx context.Context, conn *pgx.Conn) error {
-	var lost, missing []string
+	var lost, unusable, missing []string
 	if err := conn.QueryRow(ctx, `
 		select (select array_agg(slot_name::text order by slot_name)
-		        from pg_replication_slots where wal_status = 'lost'),
+		        from pg_replication_slots where wal_status = 'lost' and slot_name ~ $2),
+		       (select array_agg(slot_name::text order by slot_name)
+		        from pg_replication_slots where wal_status = 'lost' and slot_name !~ $2),
 		       (select array_agg(name) from unnest($1::text[]) name
 		        where name not in (select slot_name from pg_replication_slots))`,
-		slotNames(*p.term.Members.Load())).Scan(&lost, &missing); err != nil {
+		slotNames(*p.term.Members.Load()), conf.SlotPattern).Scan(&lost, &unusable, &missing); err != nil {
 		return err
 	}
+	p.reportUnusableSlots(unusable)
 	if len(lost) > 0 {
-		p.local.Warnings().SetTemporarily(local.TopicSlots, fmt.Sprintf(
+		p.local.WarnOfEvent(local.TopicSlots, fmt.Sprintf(
 			"the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: "+
-				"a standby is cloned again, other consumers must resynchronize",
+				"its standby is cloned again when it returns",
 			strings.Join(lost, ", ")))
 	} else if len(missing) == 0 && !p.lacksSlots.Load() {
 		return nil
@@ -84,6 +104,21 @@ func (p *Task) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 		}
 		return errors.Join(session.DropSlots(ctx, conn, "wal_status = 'lost'"), p.ensureSlots(ctx, conn))
 	})
+}
+
+// reportUnusableSlots warns until the operator has dropped the slots that PostgreSQL has invalidated.
+func (p *Task) reportUnusableSlots(names []string) {
+	if len(names) == 0 {
+		p.local.Warnings().Clear(local.TopicUnusableSlots)
+		return
+	}
+	var commands []string
+	for _, name := range names {
+		commands = append(commands, p.dropCommand(name))
+	}
+	p.local.Warnings().Setf(local.TopicUnusableSlots,
+		"slot %s is unusable, because its wal_status is lost: resynchronize its consumer after you run %s",
+		strings.Join(names, ", "), strings.Join(commands, " && "))
 }
 
 // inheritSlots reports the logical slots that the new primary of a timeline lacks.
@@ -100,6 +135,6 @@ func (p *Promoter) inheritSlots(timeline shard.Epoch) {
 	text := fmt.Sprintf("logical slot %s was lost in the change to timeline %d: a new slot would skip changes, "+
 		"so hand over to a standby that reports the slot, or resynchronize its consumer",
 		strings.Join(lost, ", "), timeline)
-	p.local.Warnings().SetTemporarily(local.TopicSlots, text)
+	p.local.WarnOfEvent(local.TopicSlots, text)
 	p.local.ReportLoss(text)
 }

@@ -55,7 +55,8 @@ func (a *Account) LoadCertificate(cfg *conf.Config) error {
 }
 
 // StoreCertificate writes the certificate and the roots, and reports whether a file has changed, even after an error.
-func (a *Account) StoreCertificate(cfg *conf.Config, c shard.Credentials) (changed bool, _ error) {
+func (a *Account) StoreCertificate(cfg *conf.Config, c shard.Credentials) (changed bool, result error) {
+	defer func() { a.storeFailure.Store(&result) }()
 	pair, err := tls.X509KeyPair(c.Chain, c.Key) // a server with an invalid file would not start
 	if err := errors.Join(err, disk.MkdirAll(filepath.Dir(cfg.RootsFile()))); err != nil {
 		return false, err
@@ -70,6 +71,14 @@ func (a *Account) StoreCertificate(cfg *conf.Config, c shard.Credentials) (chang
 		a.certificate.Store(&Certificate{pair.Leaf, text})
 	}
 	return changed || rootsChanged, err
+}
+
+// StoreFailure returns the error of the latest StoreCertificate, or nil.
+func (a *Account) StoreFailure() error {
+	if err := a.storeFailure.Load(); err != nil {
+		return *err
+	}
+	return nil
 }
 
 // tlsOptions returns the part of a connection string that secures a connection to an endpoint.

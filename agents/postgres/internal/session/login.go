@@ -40,8 +40,9 @@ type Account struct {
 	UsualMajor int    // the major version of the first copy when the agent started, or else that in bin_dir
 	Hosts      *hosts.Resolver
 
-	certificate atomic.Pointer[Certificate]
-	logins      sync.Map // *pendingLogins, by connection string
+	certificate  atomic.Pointer[Certificate]
+	storeFailure atomic.Pointer[error] // of the latest StoreCertificate
+	logins       sync.Map              // *pendingLogins, by connection string
 }
 
 // pendingLogins are the logins with one connection string that are in progress.

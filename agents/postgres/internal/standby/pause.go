@@ -59,7 +59,7 @@ func (s *task) awaitResume(ctx context.Context) error {
 	if time.Since(s.neededSince) < maxWait {
 		return checks.ErrReplayPaused
 	}
-	s.watcher.ReportResumed()
+	s.watcher.ReportResumed("because the primary had no majority without this standby")
 	_, err = s.session.Conn.Exec(ctx, "select pg_wal_replay_resume()")
 	return err
 }

@@ -107,7 +107,8 @@ func (s *task) upkeep(task context.Context) error {
 	}
 	slots, err := s.syncSlots(ctx, own, leader)
 	if err != nil && !leader.IsClosed() && !own.IsClosed() && task.Err() == nil {
-		s.local.Warnings().Setf(local.TopicSlots, "logical slots may not survive a failover to this standby: %v", err)
+		s.local.Warnings().Setf(local.TopicSlots, "logical slots may not survive a failover to this standby: %v: "+
+			"correct that error, which %s may explain", err, s.local.Server().LogFile)
 	}
 	if err := s.local.Reconfigure(); err != nil {
 		return err
@@ -217,7 +218,8 @@ func (s *task) compareWithPrimary(ctx context.Context, own, leader *pgx.Conn) er
 	isRollout := document.Checksum() != s.local.Observed().PrimaryDocument
 	var risks, losses []string
 	for _, name := range differences {
-		text := fmt.Sprintf("a failover to this standby would change %s from %q to %q: configure all nodes alike",
+		text := fmt.Sprintf("a failover to this standby would change %s from %q to %q: "+
+			"configure all nodes alike, for example in the declaration",
 			name, theirs.Get(name), ours.Get(name))
 		if isRollout || name == "max_connections" { // the clients may need fewer connections
 			risks = append(risks, text)

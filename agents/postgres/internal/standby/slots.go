@@ -81,10 +81,13 @@ func (s *task) syncSlots(ctx context.Context, own, leader *pgx.Conn) ([]readySlo
 func (s *task) reportSlots(plan slots.Plan) {
 	orphaned := ""
 	if len(plan.Orphaned) > 0 {
-		orphaned = fmt.Sprintf("the primary lacks logical slot %s, or has created it anew, and this standby still "+
-			"has it: run cairn shard transfer %s with --to and this node, or drop the slot here, "+
-			"because it holds back vacuum",
-			strings.Join(plan.Orphaned, ", "), s.local.Name())
+		drop := "select pg_drop_replication_slot('" +
+			strings.Join(plan.Orphaned, "'), pg_drop_replication_slot('") + "')"
+		orphaned = fmt.Sprintf("the primary lacks logical slot %s, or has created it again, and this standby still "+
+			"has it, which holds back vacuum: to use it, run cairn shard transfer %s --to %s; to give up its changes, "+
+			"run this on the standby's machine: %s",
+			strings.Join(plan.Orphaned, ", "), s.local.Name(), s.local.Node(),
+			s.local.SQLCommand("" /* database */, drop))
 	}
 	s.local.Warnings().Clear(local.TopicSlots)
 	reportMissing(s.local, slots.Names(plan.Missing))

@@ -3,6 +3,7 @@ package standby
 import (
 	"context"
 	"errors"
+	"fmt"
 	"sync"
 	"time"
 
@@ -70,7 +71,7 @@ func (s *task) run(ctx context.Context) error {
 		if err == nil {
 			interval = tasks.Aligned(tasks.Tick)
 		} else if time.Since(since) > local.StuckAfter {
-			s.local.Warnings().Setf(local.TopicProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
+			s.reportNotStreaming(err)
 		}
 		if !s.isRefusedByUpstream(err) {
 			refusedSince = time.Now()
@@ -79,6 +80,14 @@ func (s *task) run(ctx context.Context) error {
 			return err
 		}
 	}
+}
+
+func (s *task) reportNotStreaming(cause error) {
+	text := fmt.Sprintf("not streaming from %s: %v", s.copy.Leader.Endpoint, cause)
+	if errors.Is(cause, local.ErrPaused) {
+		text += ": when your work is done, run cairn shard resume " + s.local.Name()
+	}
+	s.local.Warnings().Set(local.TopicProblem, text)
 }
 
 // step takes the next action that the copy needs in order to stream. It returns nil if the copy is whole and streams

@@ -62,7 +62,8 @@ func (t *walTrimmer) step(ctx context.Context) error {
 	t.local.SetWALBudget(budget)
 	if p, ok := t.local.WAL().ReadProgress(); ok && p.Next < oldest && budget.Bytes < st.KeepWALBytes {
 		t.local.Warnings().Setf(local.TopicRetention, "this standby has no room for the WAL that the archive lacks, "+
-			"so a failover may leave a gap in the archive: repair the archive, or make room")
+			"so a failover may leave a gap in the archive: repair the archive, and make room for %s",
+			t.local.Server().Path("pg_wal"))
 	} else {
 		t.local.Warnings().Clear(local.TopicRetention)
 	}
