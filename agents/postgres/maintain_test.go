@@ -166,7 +166,8 @@ func TestPrimaryWithoutRoomForSlotHandsOver(t *testing.T) {
 	})
 	c.AwaitOutput("shard show pg/0", "a copy waits for its slot: all replication slots are in use")
 	c.Await("the hand-over", func() error {
-		_, _ = c.Try("shard", "transfer", "pg/0", "--to", standbys[0].Name)
+		// The standbys lack the slot last, which is an obstacle as soon as they notice it.
+		_, _ = c.Try("shard", "transfer", "pg/0", "--to", standbys[0].Name, "--force")
 		return rig.Contains(p.Read("pg/agent.log"), "handing over")
 	})
 	c.Await("the new copy", func() error { return c.machines[3].check("/health") })
