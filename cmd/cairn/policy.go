@@ -232,7 +232,7 @@ func (p printer) policy(ks string, stored, effective *metapb.PolicyRecord) error
 			value = ""
 		}
 		v.Values[k.Name] = policyKey{value, set}
-		rows = append(rows, []string{k.Name, orDash(value), yesNo(set), k.About})
+		rows = append(rows, []string{k.Name, orDash(policy.Abbreviate(value)), yesNo(set), k.About})
 	}
 	for _, s := range stored.GetShards() {
 		v.Shards = append(v.Shards, s.Shard)
@@ -265,7 +265,7 @@ func (p printer) policyChange(ks string, before, after *metapb.PolicyRecord, war
 	for _, k := range policy.Keys() {
 		if old, now := k.Get(before), k.Get(after); old != now {
 			v.Changed[k.Name] = []string{old, now}
-			fmt.Fprintf(&b, "%s: %s -> %s\n", k.Name, old, now)
+			fmt.Fprintf(&b, "%s: %s -> %s\n", k.Name, policy.Abbreviate(old), policy.Abbreviate(now))
 		}
 	}
 	if p.JSON {

@@ -125,7 +125,7 @@ func (s snapshotSource) saveCluster(
 		}
 		return contents, err
 	}
-	verifier, err := age.GenerateX25519Identity() // lets this command read the file, and is then discarded
+	verifier, err := age.GenerateHybridIdentity() // lets this command read the file, and is then discarded
 	if err != nil {
 		return nil, err
 	}

@@ -17,7 +17,7 @@ func newSnapshotKeygen(e cli.Env) *cobra.Command {
 		Short: "Create a key for complete snapshots",
 		Long: `Write a new private key to FILE, and print its public key. The cluster needs only the public key. Keep
 FILE away from the cluster's machines: it opens all secrets in a snapshot, and a restore is impossible without
-it. A key from age-keygen works too.`,
+it. A post-quantum key from age-keygen works too.`,
 		Example: `  cairn policy set snapshots=@hourly snapshot_recipients=$(cairn snapshot keygen snapshot.key)`,
 		Args:    cobra.ExactArgs(1),
 	}
@@ -27,7 +27,7 @@ it. A key from age-keygen works too.`,
 		if err != nil {
 			return err
 		}
-		key, err := age.GenerateX25519Identity()
+		key, err := age.GenerateHybridIdentity()
 		if err != nil {
 			return err
 		}

@@ -102,6 +102,7 @@ func (a *applier) planPolicy(
 	s := step{what: "set the policy of " + cmp.Or(group, "the cluster")}
 	for _, k := range policy.Keys() {
 		if old, now := k.Get(before), k.Get(req.Policy); old != now {
+			old, now = policy.Abbreviate(old), policy.Abbreviate(now)
 			s.changes = append(s.changes, Change{strings.Join(path, ".") + "." + k.Name, old, now, policyCost(k)})
 		}
 	}

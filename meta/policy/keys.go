@@ -89,7 +89,7 @@ func (k Key) Set(p *metapb.PolicyRecord, value string) error {
 		return fmt.Errorf("%s applies to the whole cluster: set it without --keyspace", k.Name)
 	}
 	if err := k.set(p, value); err != nil {
-		return fmt.Errorf("%s=%s: %w: give %s, or %s", k.Name, value, err, k.Takes, unset)
+		return fmt.Errorf("%s=%s: %w: give %s, or %s", k.Name, Abbreviate(value), err, k.Takes, unset)
 	}
 	if why := k.violation(p); why != "" {
 		return fmt.Errorf("%s=%s: %s", k.Name, value, why)

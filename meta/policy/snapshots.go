@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"path"
+	"regexp"
 	"strings"
 
 	"filippo.io/age"
@@ -22,7 +23,7 @@ func snapshotKeys() []Key {
 			Name:    "snapshot_recipients",
 			About:   "the public keys for which complete snapshots are encrypted (default: none)",
 			Details: "Each of the private keys opens a snapshot, with all secrets. See cairn snapshot keygen.",
-			Takes:   "public keys of age (age1…), separated by commas",
+			Takes:   "post-quantum public keys of age (age1pq1…), separated by commas",
 			Get: func(p *metapb.PolicyRecord) string {
 				return cmp.Or(strings.Join(p.GetCluster().GetSnapshotRecipients(), ","), unset)
 			},
@@ -42,14 +43,20 @@ func snapshotKeys() []Key {
 	}
 }
 
+// longKey matches a public key of age, and captures its beginning.
+var longKey = regexp.MustCompile(`(age1pq1[0-9a-z]{12})[0-9a-z]+`)
+
+// Abbreviate shortens the public keys in a text for display, because each has about 2,000 characters.
+func Abbreviate(text string) string { return longKey.ReplaceAllString(text, "$1…") }
+
 func setRecipients(p *metapb.PolicyRecord, value string) error {
 	var all []string
 	if value != unset {
 		all = strings.Split(value, ",")
 	}
 	for _, text := range all {
-		if _, err := age.ParseX25519Recipient(text); err != nil {
-			return errors.New("it is not a public key")
+		if _, err := age.ParseHybridRecipient(text); err != nil {
+			return errors.New("it is not such a key")
 		}
 	}
 	ensureCluster(p).SnapshotRecipients = all

@@ -395,6 +395,7 @@ func TestScheduledSnapshotsAreKeptAndWatched(t *testing.T) {
 	c.wantOutput("needs snapshot_recipients.*\nexit [12]", "policy set snapshots=@daily")
 	c.want(c.procs[0], "policy", "set", "snapshots=@every 1m", "snapshot_keep=2", "snapshot_dir="+dir,
 		"snapshot_recipients="+recipient)
+	c.wantOutput(`snapshot_recipients +age1pq1\w{12}… `, "policy show")
 	first := c.awaitSnapshots(dir, "n2", 2)[0]
 	c.eventually(3*time.Minute, func() error {
 		if paths := c.awaitSnapshots(dir, "n2", 2); paths[0] == first {

@@ -270,7 +270,7 @@ func TestFailedRestoreChangesNothing(t *testing.T) {
 
 // writeCompleteSnapshot writes an encrypted snapshot with one record of `sys`, and returns the configuration for it.
 func writeCompleteSnapshot(t *testing.T, key string, taken time.Time) RestoreConfig {
-	identity, err := age.GenerateX25519Identity()
+	identity, err := age.GenerateHybridIdentity()
 	must(t, err)
 	var file bytes.Buffer
 	encrypted, err := encrypt(&file, []string{identity.Recipient().String()})

@@ -68,9 +68,10 @@ func encrypt(w io.Writer, recipients []string) (io.WriteCloser, error) {
 	}
 	var parsed []age.Recipient
 	for i, text := range recipients {
-		r, err := age.ParseX25519Recipient(text)
+		r, err := age.ParseHybridRecipient(text)
 		if err != nil { // the text may be a private key, so the error does not quote it
-			return nil, status.Errorf(codes.InvalidArgument, "recipient %d is not a public key of age", i+1)
+			return nil, status.Errorf(codes.InvalidArgument,
+				"recipient %d is not a public key of age that starts with age1pq1: see cairn snapshot keygen", i+1)
 		}
 		parsed = append(parsed, r)
 	}

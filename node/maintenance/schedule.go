@@ -270,7 +270,7 @@ func (s *Schedule) saveFile(ctx context.Context, p *metapb.ClusterPolicy) error 
 // writeVerified writes a file, syncs it, and reads it again. A further recipient, whose private key is discarded
 // afterwards, lets the node decrypt the file.
 func (s *Schedule) writeVerified(ctx context.Context, recipients []string, path string) error {
-	verifier, err := age.GenerateX25519Identity()
+	verifier, err := age.GenerateHybridIdentity()
 	if err != nil {
 		return err
 	}

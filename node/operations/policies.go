@@ -215,7 +215,7 @@ func describe(p *metapb.PolicyRecord) string {
 	var parts []string
 	for _, k := range policy.Keys() {
 		if v := k.Get(p); v != k.Get(&metapb.PolicyRecord{}) {
-			parts = append(parts, k.Name+"="+v)
+			parts = append(parts, k.Name+"="+policy.Abbreviate(v))
 		}
 	}
 	return strings.Join(parts, " ")
