@@ -41,7 +41,8 @@ var machineCases = []warningCase{
 	}},
 	{"loopback", "resolves to 127.0.1.1", func(c *cluster, _, s *machine) (*machine, func(warning)) {
 		s.Write("hosts", strings.Replace(c.hostsFile(), s.IP+" ", "127.0.1.1 ", 1)) // as Debian's installer does
-		_, err := s.agent("stop")                                                   // the node starts a new one, which does not pass /health
+		// The node starts a new agent, which does not pass /health.
+		_, err := s.agent("stop")
 		c.Must(err)
 		return s, func(w warning) {
 			w.do("correct /etc/hosts", func() { s.Write("hosts", c.hostsFile()) })
