@@ -3,6 +3,7 @@ package etcd
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"slices"
 	"strings"
@@ -47,7 +48,8 @@ func (s *Storage) Check(ctx context.Context, id shard.ID) (shard.Conditions, err
 		err = ctx.Err()
 	}
 	if err != nil {
-		found = found.With("write", shard.Unfit, "a test write has failed: "+err.Error())
+		found = found.With("write", shard.Unfit,
+			"a test write has failed: "+err.Error()+": check the disk, and the permissions of that directory")
 	}
 	return found, nil
 }
@@ -80,6 +82,23 @@ func (s *server) onSilence(etcd *process.Process) (err error) {
 		}
 	})
 	return err
+}
+
+// describeError explains an entry of the errors in the status of the member at a URL. An alarm affects all members, and
+// remains until an operator disarms it.
+func describeError(text, url string, revision int64) shard.Condition {
+	c := shard.Condition{Kind: "alarm", Text: strings.TrimSpace(text)}
+	etcdctl := "etcdctl --endpoints " + url
+	switch {
+	case strings.Contains(text, "alarm:NOSPACE"):
+		c.Text = "etcd refuses writes, because a member has reached --quota-backend-bytes (" + c.Text + ")"
+		c.Remedy = fmt.Sprintf("delete keys or raise that flag if the present keys fill it, and discard their "+
+			"history: %s compact --physical %d; %[1]s defrag --cluster; %[1]s alarm disarm", etcdctl, revision)
+	case strings.Contains(text, "alarm:CORRUPT"):
+		c.Text = "etcd refuses requests, because it has found that the data of a member differs (" + c.Text + ")"
+		c.Remedy = "replace the member that the leader's etcd.log names, and run " + etcdctl + " alarm disarm"
+	}
+	return c
 }
 
 // incomingSnapshot describes the snapshot that etcd receives into a directory, if there is one. A member that has

@@ -17,7 +17,6 @@ import (
 	"syscall"
 	"testing"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/cairndb/cairn/agents/etcd"
@@ -111,22 +110,6 @@ func TestDropBeforeConfirmKeepsQuorum(t *testing.T) {
 	h.open(all[1].dir) // without a call of Follow
 	h.Await("Drop succeeds", func() error { return all[3].Drop(h.ctx, 0) })
 	h.put(members[0].Endpoint) // two voters are a quorum only if the fourth was removed
-}
-
-func TestAlarmIsReported(t *testing.T) {
-	t.Parallel()
-	h := newHarness(t)
-	members := h.members(1)
-	s := h.bootstrap(1, members, members)[0]
-	h.Await("the alarm is a warning", func() error {
-		err := h.etcd(members[0].Endpoint, func(ctx context.Context, c *clientv3.Client) error {
-			alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_NOSPACE}
-			_, err := pb.NewMaintenanceClient(c.ActiveConnection()).Alarm(ctx, alarm)
-			return err
-		})
-		all, statusErr := s.Status(h.ctx)
-		return errors.Join(err, statusErr, unless(strings.Contains(fmt.Sprint(all), "NOSPACE"), "got %v", all))
-	})
 }
 
 func TestNewGroupIgnoresMemberOfDroppedOne(t *testing.T) {

@@ -48,6 +48,7 @@ func newHarness(t *testing.T) harness {
 	t.Cleanup(cancel)
 	cfg := rig.Config{
 		Tools:    tools,
+		Agent:    "etcd",
 		Shard:    "kv/0",
 		Founders: 3,
 		Logs:     []string{"etcd/agent.log", "etcd/0/etcd.log"},

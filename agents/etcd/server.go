@@ -285,8 +285,8 @@ func (s *server) poll(ctx context.Context, etcd *process.Process) error {
 		s.outage.onAnswer(time.Now())
 		s.state, s.answeredAt = stateOf(own, p.Self), time.Now()
 		s.found = snapshot
-		for _, text := range own.Errors { // such as the alarm NOSPACE, during which all members refuse writes
-			s.found = s.found.With("alarm", shard.Notice, text)
+		for _, text := range own.Errors {
+			s.found = append(s.found, describeError(text, p.Self.ClientURL, own.Header.Revision))
 		}
 		st.Held = shard.Held{Position: shard.Position{Epoch: term, Offset: own.RaftAppliedIndex}, Whole: true}
 		for _, m := range members {

@@ -178,21 +178,26 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 	o.Sending = i.sending(d.machine.settings.Load())
 	if obstacle := d.machine.settings.Load().obstacleToPacing(); len(o.Sending.Receivers) > 0 && obstacle != "" {
 		o.Conditions = o.Conditions.With("not-paced", shard.Notice,
-			"the server sends its data without regard to snapshot_rate, because "+obstacle)
+			"the server sends its data without regard to snapshot_rate, because "+obstacle+": remove that parameter")
 	}
 	d.follower.observe(i, unplaced, &o)
+	if d.follower.loginRefused && !o.Primary {
+		o.Conditions = append(o.Conditions, d.machine.settings.Load().describeRefusedPassword())
+	}
 	d.attempts.Update(func(a *syncAttempts) {
 		a.observe(i)
-		o.Conditions = append(o.Conditions, a.conditions()...)
+		o.Conditions = append(o.Conditions, a.conditions(d.server.LogFile)...)
 	})
 	o.Conditions = append(o.Conditions,
 		d.refusals.observe(time.Now(), i, d.machine.settings.Load().normal.number("min-replicas-to-write"))...)
 	if err := d.trackJournal(ctx, i); err != nil {
-		o.Conditions = o.Conditions.With("journal", shard.Notice, err.Error())
+		o.Conditions = o.Conditions.With("journal", shard.Notice,
+			"cannot record the state of the append-only file: "+err.Error()+": check the disk, and the permissions")
 	}
 	if o.Primary { // it has missed any change that arrived while it was being promoted, or did not answer
 		if err := d.update(ctx); err != nil {
-			o.Conditions = o.Conditions.With("settings", shard.Notice, "cannot put the settings in force: "+err.Error())
+			o.Conditions = o.Conditions.With("settings", shard.Notice,
+				fmt.Sprintf("cannot put the settings in force: %v: see %s", err, d.server.LogFile))
 		}
 	}
 	if !d.guard.Load().since.IsZero() {
@@ -204,20 +209,27 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 	case !o.Primary && d.checkCredentials() != nil:
 		o.Fault = d.checkCredentials().Error()
 	case i.hasJournal() && i["aof_last_write_status"] != "ok":
-		o.Fault = "the server refuses writes, because it cannot write its append-only file" + checkDisk
+		o.Fault = "the server refuses writes, because it cannot write its append-only file: see " + d.server.LogFile
 	case snapshotFailed && refusesWithoutSnapshot:
-		o.Fault = "the server refuses writes, because it cannot save a snapshot" + checkDisk
+		o.Fault = "the server refuses writes, because it cannot save a snapshot" + d.retryAdvice("bgsave")
 	case !o.Primary && i.hasJournal() && d.checkJournal() != nil && i.rewriteFailed():
 		o.Fault = errJournalFailed.Error()
 	case !o.Primary && i.hasJournal() && d.checkJournal() != nil: // clients would have to wait for it in a hand-over
 		o.Fault = errJournalIncomplete.Error()
 	case snapshotFailed:
-		o.Conditions = o.Conditions.With("snapshot", shard.Notice, "the server's last snapshot has failed"+checkDisk)
+		o.Conditions = o.Conditions.With("snapshot", shard.Notice,
+			"the server's last snapshot has failed"+d.retryAdvice("bgsave"))
 	case i.hasJournal() && i.rewriteFailed():
 		o.Conditions = o.Conditions.With("journal-rewrite", shard.Notice,
-			"the last rewrite of the append-only file has failed"+checkDisk)
+			"the last rewrite of the append-only file has failed"+d.retryAdvice("bgrewriteaof"))
 	}
 	return o, nil
+}
+
+// retryAdvice ends a warning about background work that has failed. The server may not try again for hours.
+func (d *driver) retryAdvice(command string) string {
+	return fmt.Sprintf(": remove the cause that %s names, and run %s",
+		d.server.LogFile, cliCommand(d.server.Shard, command))
 }
 
 // Detach implements supervisor.Driver. A replica of port 0 refuses clients and new replicas, and keeps its offset.

@@ -329,14 +329,6 @@ func (f *follower) observe(i info, unplaced bool, o *supervisor.Observation) {
 		f.source = source{}
 	}
 	f.wait.describe(o)
-	if f.loginRefused && !o.Primary {
-		o.Conditions = append(o.Conditions, shard.Condition{
-			Kind:   "password",
-			Text:   "the primary refuses the password of this agent",
-			Remedy: "give all agents the same password_file, or set agent_password in the group's document",
-			Effect: shard.Unfit,
-		})
-	}
 	if f.unreadable != nil {
 		o.Conditions = append(o.Conditions, shard.Condition{
 			Kind:   "format",
@@ -347,6 +339,20 @@ func (f *follower) observe(i info, unplaced bool, o *supervisor.Observation) {
 	}
 	o.Upstream.Running = f.upstream == upstreamRunning
 	o.Upstream.ShutDown = f.upstream == upstreamRetired
+}
+
+// describeRefusedPassword returns the condition of a follower whose agent cannot log in at the primary.
+func (s *settings) describeRefusedPassword() shard.Condition {
+	c := shard.Condition{
+		Kind:   "password",
+		Text:   "the primary refuses the password of this agent",
+		Remedy: "give all agents the same password_file and restart them, or declare agent_password",
+		Effect: shard.Unfit,
+	}
+	if s.AgentPassword != "" {
+		c.Remedy = "run cairn-valkey reload on the primary's machine, which restores the declared agent_password"
+	}
+	return c
 }
 
 func (d *driver) connectTo(address string, logins func() ([]login, error)) *connection {

@@ -31,12 +31,15 @@ func mountDisk(m *machine) {
 	if err := loopdisk.Check(); err != nil {
 		m.cluster.Skip("SKIPPED:", err)
 	}
-	disk := loopdisk.Disk{Dir: m.Path("valkey"), Scratch: m.Path("device")}
 	m.cluster.Cleanup(func() {
 		m.Kill()
-		m.cluster.Must(disk.Unmount())
+		m.cluster.Must(m.disk().Unmount())
 	})
-	m.cluster.Must(disk.Mount(1 << 30))
+	m.cluster.Must(m.disk().Mount(1 << 30))
+}
+
+func (m *machine) disk() loopdisk.Disk {
+	return loopdisk.Disk{Dir: m.Path("valkey"), Scratch: m.Path("device")}
 }
 
 // startApplication caches hashes on the primary. One request in five replaces a large hash, and the others change a

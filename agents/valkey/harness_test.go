@@ -91,6 +91,7 @@ func newCluster(t *testing.T, n int) *cluster {
 	c := &cluster{name: "valkey", login: []redis.DialOption{redis.DialPassword(password)}}
 	c.Cluster = rig.New(t, rig.Config{
 		Tools:    tools,
+		Agent:    "valkey",
 		Shard:    "valkey/0",
 		Founders: 3,
 		Logs:     []string{"valkey/agent.log", "valkey/*/server.log"},

@@ -67,7 +67,8 @@ func (d *driver) checkLogin(ctx context.Context) (found shard.Conditions) {
 	switch {
 	case hasCode(err, "ERR max number of clients"): // Observe reports that
 	case isUntrusted:
-		return shard.Conditions{{Kind: "login", Text: text, Remedy: "renew its certificate", Effect: shard.Unfit}}
+		const remedy = "run cairn-valkey reload, which loads the latest certificate that the node has provided"
+		return shard.Conditions{{Kind: "login", Text: text, Remedy: remedy, Effect: shard.Unfit}}
 	case isReply(err), errors.Is(err, syscall.ECONNREFUSED):
 		return found.With("login", shard.Unfit, text)
 	}
@@ -87,9 +88,10 @@ func compareUsers(got, want map[string]string, isPrimary bool) (found shard.Cond
 	switch {
 	case len(changed) > 0 && isPrimary: // an administrator may have locked out a user, and a hand-over would undo that
 		found = append(found, shard.Condition{
-			Kind:   "users",
-			Text:   "a failover would undo the changes by hand to these users: " + strings.Join(changed, ", "),
-			Remedy: "change them in the group's document",
+			Kind: "users",
+			Text: "a failover would reset these users, which differ from their declaration: " +
+				strings.Join(changed, ", "),
+			Remedy: "declare the changes in settings.users, or undo them with cairn-valkey reload",
 			Risk:   true,
 		})
 	case len(changed) > 0:
@@ -102,9 +104,10 @@ func compareUsers(got, want map[string]string, isPrimary bool) (found shard.Cond
 	}
 	if len(added) > 0 && isPrimary {
 		found = append(found, shard.Condition{
-			Kind:   "undeclared-users",
-			Text:   "a failover may lock out these users, which were created by hand: " + strings.Join(added, ", "),
-			Remedy: "declare them in the group's document",
+			Kind: "undeclared-users",
+			Text: "a failover or a change of the settings would delete these users, which are not declared: " +
+				strings.Join(added, ", "),
+			Remedy: "declare them in settings.users, or delete them with cairn-valkey reload",
 			Risk:   true,
 		})
 	}
@@ -125,7 +128,7 @@ func compareModules(own, leader info) shard.Conditions {
 	return shard.Conditions{{
 		Kind:   "modules",
 		Text:   "the server lacks these modules of its primary: " + strings.Join(missing, ", "),
-		Remedy: "add them to the key modules in the agent's file, and restart the agent",
+		Remedy: "add them to the key modules in the agent's file, and run cairn restart --nodes NODE --wait",
 		Effect: shard.Degraded,
 	}}
 }
@@ -141,7 +144,7 @@ func compareMemory(own, leader info) shard.Conditions {
 	return shard.Conditions{{
 		Kind:   "maxmemory",
 		Text:   fmt.Sprintf(format, own["used_memory_human"], own["maxmemory_human"]),
-		Remedy: "give it the maxmemory of its primary",
+		Remedy: "set maxmemory to " + leader["maxmemory"] + ", as on the primary, and run cairn-valkey reload",
 		Effect: shard.Degraded,
 	}}
 }

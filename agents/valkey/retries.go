@@ -83,7 +83,7 @@ func (a *syncAttempts) mustPause(from source, s *settings) bool {
 }
 
 // conditions describes the failures, also during the attempts between two pauses.
-func (a *syncAttempts) conditions() shard.Conditions {
+func (a *syncAttempts) conditions(logFile string) shard.Conditions {
 	if a.pause == 0 {
 		return nil
 	}
@@ -91,7 +91,7 @@ func (a *syncAttempts) conditions() shard.Conditions {
 		Kind: "full-sync",
 		Text: fmt.Sprintf("the full copy from %s keeps failing, so the next attempt starts after %s",
 			a.from.address, a.pause),
-		Remedy: "look for the cause in server.log of this copy, and in the primary's log",
+		Remedy: "look for the cause in " + logFile + ", and in the primary's log",
 	}
 	if a.pauses.IsWaiting() {
 		c.Effect = shard.Unfit

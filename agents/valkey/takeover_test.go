@@ -175,10 +175,10 @@ func TestPrimaryWithUnreadableFormatIsNotForked(t *testing.T) {
 		}
 	}()
 	c.awaitWarning("cannot read the snapshots of Redis 8")
-	c.Await("the status", func() error {
-		out, _ := c.Try("status")
-		return rig.Contains(out, "cannot read the snapshots of Redis 8")
-	})
+	w := c.machines[0].AwaitWarning("cannot read the snapshots of Redis 8")
+	w.Do("drop the group", func() { c.Cairn("shard-group", "drop", "valkey", "--yes-delete-all-of", "valkey") })
+	w.Do("create it without --follow", func() { c.create() })
+	c.AwaitNoProblems()
 }
 
 // The agent cannot foresee this failure, because the operator has asked Valkey to try the format.

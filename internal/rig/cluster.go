@@ -21,6 +21,7 @@ import (
 // Config describes the clusters of one agent's tests.
 type Config struct {
 	Tools    string   // the directory with cairn and the agent; see Build
+	Agent    string   // such as "valkey", for the program cairn-valkey and each machine's file valkey.yaml
 	Shard    string   // such as "pg/0"; a wait that fails shows its state
 	Founders int      // how many machines create the cluster; later ones join it
 	Env      []string // added to the environment of the nodes

@@ -104,10 +104,10 @@ func (r *Resolver) Warning(host string) string {
 		cause = e.Err[strings.LastIndex(e.Err, ":")+1:]
 	}
 	text := fmt.Sprintf("cannot resolve host name %s (%s)", host, strings.TrimSpace(cause))
-	if len(n.addresses) == 0 {
-		return text
+	if len(n.addresses) > 0 {
+		text += ", so its last known address " + strings.Join(n.addresses, ", ") + " is used"
 	}
-	return text + ", so its last known address " + strings.Join(n.addresses, ", ") + " is used"
+	return text + ": repair DNS, or add the name to /etc/hosts"
 }
 
 // IsDenied reports whether the name server has answered the latest look-up of a host, and does not know the name.

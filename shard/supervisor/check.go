@@ -67,7 +67,7 @@ func (m *managedCopy) checkWrite(ctx context.Context) (found shard.Conditions) {
 	select {
 	case err := <-result:
 		if err != nil { // even a volatile copy has to store a new epoch before it can lead
-			return found.With("write", shard.Unfit, "a test write has failed: "+err.Error())
+			return found.With("write", shard.Unfit, "a test write has failed: "+err.Error()+checkDirectory)
 		}
 		return nil
 	case <-ctx.Done():
@@ -75,7 +75,7 @@ func (m *managedCopy) checkWrite(ctx context.Context) (found shard.Conditions) {
 		if m.opts.Guarantees.Volatile { // only the promotion would wait for the disk
 			effect = shard.Degraded
 		}
-		return found.With("write", effect, "a test write to "+m.server.DataDir+" has not ended in time")
+		return found.With("write", effect, "a test write to "+m.server.DataDir+" has not ended in time: check the disk")
 	}
 }
 

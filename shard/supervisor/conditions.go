@@ -17,7 +17,7 @@ func (m *managedCopy) conditions(v view) shard.Conditions {
 	}
 	switch {
 	case !v.running() && v.ledger.Paused && v.role == following:
-		all = all.With("stopped", shard.Unfit, errPaused.Error())
+		all = all.With("stopped", shard.Unfit, m.pausedError().Error())
 	case !v.running():
 	case v.leads() && v.silence.isBlocked:
 		all = append(all, m.describeBlocked(v))
@@ -97,6 +97,11 @@ func (m *managedCopy) notifyOfChanges() {
 	if changed {
 		m.notify()
 	}
+}
+
+// pausedError returns errPaused with its remedy.
+func (m *managedCopy) pausedError() error {
+	return fmt.Errorf("%w: run cairn shard resume %s", errPaused, m.name)
 }
 
 func (m *managedCopy) describeSilence(v view) string {

@@ -106,7 +106,10 @@ const (
 	topicPacing  health.Topic = "not-paced"
 )
 
-var errPaused = errors.New("the server is stopped, and the shard is paused: run cairn shard resume")
+// checkDirectory ends each warning about a file that the agent cannot write.
+const checkDirectory = ": check the disk, and the permissions of that directory"
+
+var errPaused = errors.New("the server is stopped, and the shard is paused")
 
 func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 	cfg := &s.cfg
@@ -142,6 +145,7 @@ func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 		Bind:     cfg.bindHost(id),
 		Dir:      dir,
 		DataDir:  filepath.Join(dir, "data"),
+		LogFile:  m.logFile,
 		Log:      m.log,
 		SetAside: m.setRecordsAside,
 		Report:   m.reportWork,
@@ -265,7 +269,7 @@ func (m *managedCopy) startRole(r role, c shard.Copy, run func(context.Context) 
 			for tasks.Wait(ctx, tasks.UpkeepInterval) == nil {
 				m.warnings.Set(topicSpace, disk.CheckSpace(m.server.Dir))
 				if err := m.save(); err != nil {
-					m.warnings.Setf(topicState, "cannot store the state of the copy: %v", err)
+					m.warnings.Setf(topicState, "cannot store the state of the copy: %v"+checkDirectory, err)
 				} else {
 					m.warnings.Clear(topicState)
 				}
@@ -360,7 +364,7 @@ func (m *managedCopy) ensureRunning(ctx context.Context) error {
 	case v.running():
 		return nil
 	case v.ledger.Paused && v.ledger.hasRecords():
-		return errPaused
+		return m.pausedError()
 	}
 	if err := platform.MkdirAll(m.server.DataDir, 0o700); err != nil {
 		return err

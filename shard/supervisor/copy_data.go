@@ -120,7 +120,7 @@ func (m *managedCopy) stopIfCovered(ctx context.Context) error {
 		return nil
 	}
 	if m.view.Load().ledger.Paused {
-		return errPaused
+		return m.pausedError()
 	}
 	m.log.Warn("other data has appeared in the directory of the running server", "path", m.server.DataDir)
 	if err := m.stop(ctx); err != nil {

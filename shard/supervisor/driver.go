@@ -166,6 +166,8 @@ type Server struct {
 	// DataDir exists, and is for the data and for all that describes it. The kit deletes it, or sets it aside, as a
 	// whole. After Command has returned, the kit adds files named .cairn-*, which the server must leave alone.
 	DataDir string
+	// LogFile receives the output of the server. Warnings refer to it.
+	LogFile string
 	Log     *slog.Logger
 	// SetAside keeps records that the copy is about to discard. It calls save with an empty directory on the disk of
 	// DataDir. When save has synced its files there, SetAside reports them to Cairn, with what as their description.

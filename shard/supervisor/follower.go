@@ -174,7 +174,8 @@ func (f *follower) ensureRunning(ctx context.Context) error {
 	}
 	var err error
 	if f.failedStarts > maxFailedStarts {
-		err = tasks.Refuse("the server does not start: %w", v.process.Err())
+		err = tasks.Refuse("the server does not start: %w: remove that cause, or if the data is damaged, "+
+			"run cairn shard rebuild %s --node NODE --wait", v.process.Err(), m.name)
 	} else {
 		err = m.ensureRunning(ctx)
 	}
