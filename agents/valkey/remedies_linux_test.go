@@ -244,18 +244,29 @@ var warningCases = []warningCase{
 			r.restartAgent()
 		})
 	}},
+	{"modules", func(c *setUp, p, r *machine) {
+		r.Write("other.c", otherModule)
+		_, err := r.Shell(fmt.Sprintf("cc -shared -fPIC -o %s %s", r.Path("other.so"), r.Path("other.c")))
+		c.Must(err)
+		r.config["modules"] = [][]string{{r.Path("other.so")}}
+		r.restartAgent()
+		c.transfer(r)
+		for _, m := range c.others(r) {
+			w := m.AwaitWarning("lacks these modules of its primary: other")
+			m.config["modules"] = r.config["modules"]
+			w.Do("the key modules in the agent's file", m.writeConfig)
+			m.MayFailOver()
+			w.Run(`cairn restart .*`, "NODE", m.Name)
+		}
+	}},
 }
 
 // topicsWithoutAdvice describe a wait that ends without an operator.
 var topicsWithoutAdvice = []string{"awaits-replica", "cloning"}
 
-// topicsWithoutCase are the warnings whose advice no test follows yet. Do not add to them.
-var topicsWithoutCase = []string{"modules"}
-
 //test:ci
 func TestEachWarningHasACase(t *testing.T) {
-	topics := slices.Concat(topicsWithoutAdvice, topicsWithoutCase)
-	topics = append(topics, "format") // see TestPrimaryWithUnreadableFormatIsNotForked
+	topics := append(slices.Clone(topicsWithoutAdvice), "format") // see TestPrimaryWithUnreadableFormatIsNotForked
 	for _, c := range warningCases {
 		topics = append(topics, c.topic)
 	}
