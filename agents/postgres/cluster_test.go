@@ -87,7 +87,6 @@ type machine struct {
 	parameters   map[string]any
 	port         int    // of shard 0
 	withoutAgent bool   // it runs only a Cairn node
-	network      string // the path of its network namespace, if it has one
 	mount        string // a path at which only this machine sees its directory "volume"
 }
 
@@ -96,6 +95,7 @@ func newCluster(t *testing.T, n int) *cluster {
 	c := &cluster{tls: *tlsMode}
 	c.Cluster = rig.New(t, rig.Config{
 		Tools:    tools,
+		Agent:    "postgres",
 		Shard:    "pg/0",
 		Founders: n,
 		Env:      []string{"PGPASSWORD=other", "PGTARGETSESSIONATTRS=read-write"}, // as in an operator's shell
@@ -264,9 +264,6 @@ func (m *machine) writeConfig() {
 func (m *machine) start() {
 	m.writeConfig()
 	m.Wrapper = nil
-	if m.network != "" {
-		m.Wrapper = []string{"nsenter", "--net=" + m.network}
-	}
 	if m.mount != "" {
 		const script = `mount --bind "$0" "$1"; shift; exec "$@"`
 		m.Wrapper = append(m.Wrapper, "unshare", "--mount", "sh", "-ec", script, m.ownDir("volume"), m.mount)

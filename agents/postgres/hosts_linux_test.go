@@ -30,7 +30,7 @@ func TestOwnNameOnLoopbackIsReported(t *testing.T) {
 	first := c.machines[0]
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
-	_, err := rig.Output(exec.CommandContext(ctx, "nsenter", "--net="+first.network,
+	_, err := rig.Output(exec.CommandContext(ctx, "nsenter", "--net="+first.Network,
 		first.Program, "start", "--insecure",
 		"--store", first.Path("other"), "--listen", "db1:7500", "--join", "db1:7500,db2:7500"))
 	if err := rig.Contains(fmt.Sprint(err), "db1:7500 resolves to 127.0.1.1:7500", "/etc/hosts"); err != nil {

@@ -58,7 +58,7 @@ func (c *cluster) newLAN() *lan {
 	l.ip("address add %s254/64 dev %s nodad", v6, l.bridge)
 	for i, m := range c.machines {
 		name := network.Name(i)
-		m.IP, m.network, m.Flags = network.Address(i), network.Path(i), append(m.Flags, "--insecure")
+		m.IP, m.Network, m.Flags = network.Address(i), network.Path(i), append(m.Flags, "--insecure")
 		m.config["listen"], m.config["pg_hba"] = m.IP+":6432", []string{"host all all samenet trust"}
 		m.config["virtual_ips"] = map[int][]string{0: {l.ipv4, l.ipv6}}
 		l.ip("-n %s link set eth0 down", name) // so that the link-local address skips the detection of duplicates too
@@ -75,7 +75,7 @@ func (c *cluster) newLAN() *lan {
 }
 
 // port returns the name of a machine's namespace, and of its port on the bridge.
-func (l *lan) port(m *machine) string { return filepath.Base(m.network) }
+func (l *lan) port(m *machine) string { return filepath.Base(m.Network) }
 
 func (l *lan) ip(format string, args ...any) {
 	l.Helper()

@@ -40,7 +40,7 @@ func (c *cluster) separateSites(far []*machine, roundTrip time.Duration) (cut *a
 		m.config["listen"], m.config["pg_hba"] = m.IP+":6432", []string{"host all all samenet trust"}
 		m.Flags = append(m.Flags, "--insecure")
 		if slices.Contains(far, m) {
-			m.network = "/run/netns/" + name
+			m.Network = "/run/netns/" + name
 			ip("-n %s address add %s/24 dev %[1]sf", name, m.IP)
 		} else {
 			ip("address add %s/24 dev %sn", m.IP, name)

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/internal/provision/initial"
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // These cases are about the agent's file, and about the files and programs that the agent needs.
@@ -20,60 +21,60 @@ func TestAdviceAboutAgentEndsWarnings(t *testing.T) {
 var agentCases = []warningCase{
 	{"backup-options", "unknown options (repo1-retension-diff)", withBackupOption("repo1-retension-diff")},
 	{"backup-options", "ignores archive-push-queue-max", withBackupOption("archive-push-queue-max")},
-	{"certificate", "cannot store the certificates", func(c *cluster, _, s *machine) (*machine, func(warning)) {
+	{"certificate", "cannot store the certificates", func(c *cluster, _, s *machine) (*machine, remedy) {
 		c.Must(os.Chmod(s.Path("pg/tls"), 0o500))
 		old := s.Read("pg/tls/server.pem")
 		c.Cairn("ca", "rotate", "--group", "pg")
-		return s, func(w warning) {
-			w.run(chownCommand)
+		return s, func(w rig.Warning) {
+			w.Run(chownCommand)
 			c.awaitProblem(noProblems)
 			if s.Read("pg/tls/server.pem") == old {
 				c.Error("the warning has ended, but the server has its old certificate")
 			}
 		}
 	}},
-	{"hook", "on_role_change has failed", func(c *cluster, _, s *machine) (*machine, func(warning)) {
+	{"hook", "on_role_change has failed", func(c *cluster, _, s *machine) (*machine, remedy) {
 		hook, roles := s.Path("hook"), s.ownDir("roles")
 		s.Write("hook", "#!/bin/sh\ntouch "+roles+"/$CAIRN_PREVIOUS_ROLE-to-$CAIRN_ROLE\n")
 		s.config["on_role_change"] = hook
 		s.restartAgent()
-		return s, func(w warning) {
-			w.do("the agent's log", func() { s.awaitLog(hook + ": Permission denied") })
-			w.do("correct the hook", func() { c.Must(os.Chmod(hook, 0o755)) })
-			w.do("restart the agent", s.restartAgent)
+		return s, func(w rig.Warning) {
+			w.Do("the agent's log", func() { s.awaitLog(hook + ": Permission denied") })
+			w.Do("correct the hook", func() { c.Must(os.Chmod(hook, 0o755)) })
+			w.Do("restart the agent", s.restartAgent)
 			s.awaitFiles("roles/none-to-standby", 1)
 		}
 	}},
-	{"module", "without the module", func(_ *cluster, _, s *machine) (*machine, func(warning)) {
+	{"module", "without the module", func(_ *cluster, _, s *machine) (*machine, remedy) {
 		withoutModule(s)
 		s.restartAgent()
-		return s, func(w warning) {
-			w.do("remove the key module", func() { delete(s.config, "module") })
-			w.do("restart the agent", s.restartAgent)
+		return s, func(w rig.Warning) {
+			w.Do("remove the key module", func() { delete(s.config, "module") })
+			w.Do("restart the agent", s.restartAgent)
 			s.wantModule()
 		}
 	}},
-	{"module", "without the module", func(_ *cluster, _, s *machine) (*machine, func(warning)) {
+	{"module", "without the module", func(_ *cluster, _, s *machine) (*machine, remedy) {
 		s.Kill()
 		s.installWithoutModule()
 		s.start()
-		return s, func(w warning) {
-			w.run(`cairn-postgres install-module --bin-dir [^,]+`)
-			w.do("restart the agent", s.restartAgent)
+		return s, func(w rig.Warning) {
+			w.Run(`cairn-postgres install-module --bin-dir [^,]+`)
+			w.Do("restart the agent", s.restartAgent)
 			s.wantModule()
 		}
 	}},
 }
 
 // withBackupOption returns a warningCase.inject that adds an option of pgBackRest to the file of a standby.
-func withBackupOption(name string) func(c *cluster, _, s *machine) (*machine, func(warning)) {
-	return func(_ *cluster, _, s *machine) (*machine, func(warning)) {
+func withBackupOption(name string) func(c *cluster, _, s *machine) (*machine, remedy) {
+	return func(_ *cluster, _, s *machine) (*machine, remedy) {
 		options := s.config["backup"].(map[string]any)["pgbackrest"].(map[string]any)
 		options[name] = 2
 		s.restartAgent()
-		return s, func(w warning) {
-			w.do("the agent's file", func() { delete(options, name) })
-			w.do("restart the agent", s.restartAgent)
+		return s, func(w rig.Warning) {
+			w.Do("the agent's file", func() { delete(options, name) })
+			w.Do("restart the agent", s.restartAgent)
 		}
 	}
 }
@@ -88,7 +89,7 @@ func (m *machine) wantModule() {
 // programs of PostgreSQL find their other directories by relative paths.
 func (m *machine) installWithoutModule() {
 	root := m.Path("root")
-	_, err := m.shell(fmt.Sprintf(`
+	_, err := m.Shell(fmt.Sprintf(`
 		root=%s tools=%s bin=%s
 		mkdir -p $root$bin
 		cp $tools/cairn $tools/cairn-postgres $root

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/internal/provision/initial"
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // These cases need machines with a network namespace, virtual IP addresses and a small disk.
@@ -26,31 +27,31 @@ func TestAdviceOnLANEndsWarnings(t *testing.T) {
 
 func (l *lan) cases() []warningCase {
 	return []warningCase{
-		{"virtual-ip", "the host with the MAC address", func(c *cluster, _, s *machine) (*machine, func(warning)) {
+		{"virtual-ip", "the host with the MAC address", func(c *cluster, _, s *machine) (*machine, remedy) {
 			l.ip("address add %s/32 dev %s", l.ipv4, l.bridge)
 			c.transfer(s)
-			return s, func(w warning) {
-				w.do("remove it there", func() { l.ip("address delete %s/32 dev %s", l.ipv4, l.bridge) })
+			return s, func(w rig.Warning) {
+				w.Do("remove it there", func() { l.ip("address delete %s/32 dev %s", l.ipv4, l.bridge) })
 				l.awaitOnlyHolder(s)
 			}
 		}},
-		{"virtual-ip-setup", "does not tell neighbours", func(_ *cluster, p, _ *machine) (*machine, func(warning)) {
+		{"virtual-ip-setup", "does not tell neighbours", func(_ *cluster, p, _ *machine) (*machine, remedy) {
 			l.ip("netns exec %s sysctl -w net.ipv6.conf.eth0.ndisc_notify=0 net.ipv6.conf.all.accept_dad=1", l.port(p))
-			return p, func(w warning) { w.run(`sysctl -w [^,]+`) }
+			return p, func(w rig.Warning) { w.Run(`sysctl -w [^,]+`) }
 		}},
-		{"takeover", "listen_addresses is", func(_ *cluster, _, s *machine) (*machine, func(warning)) {
+		{"takeover", "listen_addresses is", func(_ *cluster, _, s *machine) (*machine, remedy) {
 			s.setKey("parameters", map[string]any{"listen_addresses": s.IP})
-			return s, func(w warning) {
-				w.do("set it to '*' in the parameters of the agent's file, and restart the agent", func() {
+			return s, func(w rig.Warning) {
+				w.Do("set it to '*' in the parameters of the agent's file, and restart the agent", func() {
 					s.setKey("parameters", map[string]any{"listen_addresses": "*"})
 				})
 			}
 		}},
-		{"peers", "unable to follow the standby", func(_ *cluster, _, s *machine) (*machine, func(warning)) {
+		{"peers", "unable to follow the standby", func(_ *cluster, _, s *machine) (*machine, remedy) {
 			undo := l.closePort(s)
-			return s, func(w warning) { w.do("check the firewall", undo) }
+			return s, func(w rig.Warning) { w.Do("check the firewall", undo) }
 		}},
-		{"retention", "has no room for the WAL", func(c *cluster, p, s *machine) (*machine, func(warning)) {
+		{"retention", "has no room for the WAL", func(c *cluster, p, s *machine) (*machine, remedy) {
 			archive, volume := filepath.Join(c.repository(), "archive"), s.Volume("pg")
 			c.Must(os.Chmod(archive, 0))
 			volume.LeaveFree(150)
@@ -63,10 +64,10 @@ func (l *lan) cases() []warningCase {
 					return nil
 				})
 			}
-			return s, func(w warning) {
-				w.do("repair the archive", func() { c.Must(os.Chmod(archive, 0o750)) })
-				w.awaitEnd()
-				w.do("make room for "+s.Path("pg/0/data/pg_wal"), func() { volume.Resize(2048) })
+			return s, func(w rig.Warning) {
+				w.Do("repair the archive", func() { c.Must(os.Chmod(archive, 0o750)) })
+				w.AwaitEnd()
+				w.Do("make room for "+s.Path("pg/0/data/pg_wal"), func() { volume.Resize(2048) })
 			}
 		}},
 	}

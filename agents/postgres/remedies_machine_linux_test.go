@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/internal/provision/initial"
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // These cases are about the names, addresses and disks of machines. So each machine has a network namespace, a file
@@ -29,39 +30,41 @@ func TestAdviceAboutMachinesEndsWarnings(t *testing.T) {
 }
 
 var machineCases = []warningCase{
-	{"disk-space", "is almost full", func(c *cluster, p, _ *machine) (*machine, func(warning)) {
+	{"disk-space", "is almost full", func(c *cluster, p, _ *machine) (*machine, remedy) {
 		used, size := p.Volume("pg").Usage()
-		_, err := p.shell(fmt.Sprintf("fallocate -l %dMiB %s", size-used-size/11, p.Path("pg/dump")))
+		_, err := p.Shell(fmt.Sprintf("fallocate -l %dMiB %s", size-used-size/11, p.Path("pg/dump")))
 		c.Must(err)
-		return p, func(w warning) { w.do("make room", func() { c.Must(os.Remove(p.Path("pg/dump"))) }) }
+		return p, func(w rig.Warning) { w.Do("make room", func() { c.Must(os.Remove(p.Path("pg/dump"))) }) }
 	}},
-	{"dns", "cannot resolve host name", func(c *cluster, _, s *machine) (*machine, func(warning)) {
+	{"dns", "cannot resolve host name", func(c *cluster, _, s *machine) (*machine, remedy) {
 		s.Write("hosts", "")
-		return s, func(w warning) { w.do("add the names to /etc/hosts", func() { s.Write("hosts", c.hostsFile()) }) }
+		return s, func(w rig.Warning) {
+			w.Do("add the names to /etc/hosts", func() { s.Write("hosts", c.hostsFile()) })
+		}
 	}},
-	{"loopback", "resolves to 127.0.1.1", func(c *cluster, _, s *machine) (*machine, func(warning)) {
+	{"loopback", "resolves to 127.0.1.1", func(c *cluster, _, s *machine) (*machine, remedy) {
 		s.Write("hosts", strings.Replace(c.hostsFile(), s.IP+" ", "127.0.1.1 ", 1)) // as Debian's installer does
 		// The node starts a new agent, which does not pass /health.
 		_, err := s.agent("stop")
 		c.Must(err)
-		return s, func(w warning) {
-			w.do("correct /etc/hosts", func() { s.Write("hosts", c.hostsFile()) })
-			w.do("restart the agent", s.restartAgent)
+		return s, func(w rig.Warning) {
+			w.Do("correct /etc/hosts", func() { s.Write("hosts", c.hostsFile()) })
+			w.Do("restart the agent", s.restartAgent)
 			c.transfer(s)
 		}
 	}},
-	{"loopback", "cannot reach 127.0.0.1:6432", func(c *cluster, _, s *machine) (*machine, func(warning)) {
+	{"loopback", "cannot reach 127.0.0.1:6432", func(c *cluster, _, s *machine) (*machine, remedy) {
 		restartBoth := func() {
 			s.Kill()
 			s.start()
 		}
 		s.config["listen"] = "127.0.0.1:6432"
 		restartBoth()
-		return s, func(w warning) {
-			w.do("give listen this machine's IP address", func() { s.config["listen"] = s.IP + ":6432" })
-			w.do("restart both the agent and the node", restartBoth)
+		return s, func(w rig.Warning) {
+			w.Do("give listen this machine's IP address", func() { s.config["listen"] = s.IP + ":6432" })
+			w.Do("restart both the agent and the node", restartBoth)
 			c.healthy()
-			w.run(`cairn shard transfer \S+`)
+			w.Run(`cairn shard transfer \S+`)
 			c.transfer(s)
 		}
 	}},

@@ -3,17 +3,10 @@
 package postgres_test
 
 import (
-	"context"
-	"encoding/json"
-	"errors"
-	"fmt"
 	"os"
-	"os/exec"
-	"regexp"
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/cairndb/cairn/agents/postgres"
 	"github.com/cairndb/cairn/internal/provision/initial"
@@ -67,25 +60,6 @@ func (c *cluster) redeclare(replacements ...string) {
 
 const noProblems = "No problems found"
 
-// shell runs a script as root would on the machine, where the commands know their node and their agent's file.
-func (m *machine) shell(script string) (string, error) {
-	ctx, cancel := context.WithTimeout(m.cluster.Context(), patience)
-	defer cancel()
-	defaultFile := fmt.Sprintf(`cairn-postgres() {
-		case $1 in psql | reload) set -- $1 %s "${@:2}"; esac
-		command cairn-postgres "$@"
-	}`, m.Path("postgres.yaml"))
-	args := []string{"bash", "-ec", defaultFile + "\n" + script}
-	if m.network != "" {
-		args = append([]string{"nsenter", "--net=" + m.network}, args...)
-	}
-	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
-	cmd.Env = append(os.Environ(), "PATH="+tools+":"+os.Getenv("PATH"), "CAIRN_HOST="+m.Host())
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // without a terminal, psql reads passwords from its input
-	cmd.WaitDelay = time.Second                          // a child of the shell may hang
-	return rig.Output(cmd)
-}
-
 // psql runs statements in one session of the local superuser, and returns their output.
 func (m *machine) psql(statements ...string) string {
 	m.cluster.Helper()
@@ -93,7 +67,7 @@ func (m *machine) psql(statements ...string) string {
 	for _, s := range statements {
 		script += " -c '" + strings.ReplaceAll(s, "'", `'\''`) + "'"
 	}
-	out, err := m.shell(script)
+	out, err := m.Shell(script)
 	m.cluster.Must(err)
 	return strings.TrimSpace(out)
 }
@@ -136,79 +110,82 @@ func TestKeptDataCanBeReadAsDocumented(t *testing.T) {
 	).next(nil /* systemctl */, "lost by the recovery")
 }
 
+// remedy is what an operator does after reading a warning.
+type remedy func(rig.Warning)
+
 // warningCase is a fault that causes a warning of the agent.
 type warningCase struct {
 	topic string
 	cause string // a part of the warning
-	// inject returns the machine that will have the warning, and what its operator does after reading it.
-	inject func(c *cluster, primary, standby *machine) (*machine, func(warning))
+	// inject returns the machine that will have the warning.
+	inject func(c *cluster, primary, standby *machine) (*machine, remedy)
 }
 
 var warningCases = []warningCase{
-	{"takeover", "role cairn is missing", func(c *cluster, p, s *machine) (*machine, func(warning)) {
+	{"takeover", "role cairn is missing", func(c *cluster, p, s *machine) (*machine, remedy) {
 		c.pause()
 		p.psql("drop role cairn")
-		return p, func(w warning) { w.run(`cairn shard resume \S+`) }
+		return p, func(w rig.Warning) { w.Run(`cairn shard resume \S+`) }
 	}},
-	{"takeover", "replay is paused", func(_ *cluster, _, s *machine) (*machine, func(warning)) {
+	{"takeover", "replay is paused", func(_ *cluster, _, s *machine) (*machine, remedy) {
 		s.psql("select pg_wal_replay_pause()")
-		return s, func(w warning) { w.run(`cairn-postgres psql -c '.*'`) }
+		return s, func(w rig.Warning) { w.Run(`cairn-postgres psql -c '.*'`) }
 	}},
-	{"takeover", "unrecognized configuration parameter", func(_ *cluster, _, s *machine) (*machine, func(warning)) {
+	{"takeover", "unrecognized configuration parameter", func(_ *cluster, _, s *machine) (*machine, remedy) {
 		undo := appendLine([]*machine{s}, confFile, "wrok_mem = 8MB")
-		return s, func(w warning) { w.do(s.Path(confFile), undo) }
+		return s, func(w rig.Warning) { w.Do(s.Path(confFile), undo) }
 	}},
-	{"restart-pending", "max_files_per_process", func(_ *cluster, p, _ *machine) (*machine, func(warning)) {
+	{"restart-pending", "max_files_per_process", func(_ *cluster, p, _ *machine) (*machine, remedy) {
 		appendLine([]*machine{p}, confFile, "max_files_per_process = 900")
 		p.psql("select pg_reload_conf()")
-		return p, func(w warning) { w.run(`cairn shard transfer \S+`) }
+		return p, func(w rig.Warning) { w.Run(`cairn shard transfer \S+`) }
 	}},
-	{"process-stopped", "checkpointer", func(_ *cluster, p, _ *machine) (*machine, func(warning)) {
+	{"process-stopped", "checkpointer", func(_ *cluster, p, _ *machine) (*machine, remedy) {
 		p.SignalMatching("postgres: checkpointer", syscall.SIGSTOP)
-		return p, func(w warning) { w.run(`kill -CONT \d+`) }
+		return p, func(w rig.Warning) { w.Run(`kill -CONT \d+`) }
 	}},
-	{"unreadable", "the server cannot read", func(c *cluster, p, _ *machine) (*machine, func(warning)) {
+	{"unreadable", "the server cannot read", func(c *cluster, p, _ *machine) (*machine, remedy) {
 		file := p.Path("pg/0/data/notes")
 		c.Must(os.WriteFile(file, nil, 0))
-		return p, func(w warning) { w.do("move it away", func() { c.Must(os.Rename(file, p.Path("notes"))) }) }
+		return p, func(w rig.Warning) { w.Do("move it away", func() { c.Must(os.Rename(file, p.Path("notes"))) }) }
 	}},
-	{"delay", "recovery_min_apply_delay", func(_ *cluster, _, s *machine) (*machine, func(warning)) {
+	{"delay", "recovery_min_apply_delay", func(_ *cluster, _, s *machine) (*machine, remedy) {
 		undo := appendLine([]*machine{s}, confFile, "recovery_min_apply_delay = 1h")
-		return s, func(w warning) { w.do("remove it", undo) }
+		return s, func(w rig.Warning) { w.Do("remove it", undo) }
 	}},
-	{"settings", "synchronous_commit = off", func(_ *cluster, p, _ *machine) (*machine, func(warning)) {
+	{"settings", "synchronous_commit = off", func(_ *cluster, p, _ *machine) (*machine, remedy) {
 		p.psql("alter system set synchronous_commit = off", "select pg_reload_conf()")
-		return p, func(w warning) {
-			w.do("remove it", func() { p.psql("alter system reset synchronous_commit", "select pg_reload_conf()") })
+		return p, func(w rig.Warning) {
+			w.Do("remove it", func() { p.psql("alter system reset synchronous_commit", "select pg_reload_conf()") })
 		}
 	}},
-	{"logins", "a test login over TCP fails", func(_ *cluster, p, _ *machine) (*machine, func(warning)) {
+	{"logins", "a test login over TCP fails", func(_ *cluster, p, _ *machine) (*machine, remedy) {
 		p.psql("alter role cairn set session_preload_libraries = missing")
-		return p, func(w warning) { w.do(`"missing"`, func() { p.psql("alter role cairn reset all") }) }
+		return p, func(w rig.Warning) { w.Do(`"missing"`, func() { p.psql("alter role cairn reset all") }) }
 	}},
-	{"primary-databases", "database shop refuses logins", func(_ *cluster, p, _ *machine) (*machine, func(warning)) {
+	{"primary-databases", "database shop refuses logins", func(_ *cluster, p, _ *machine) (*machine, remedy) {
 		p.psql("alter database shop set session_preload_libraries = missing")
-		return p, func(w warning) { w.do(`"missing"`, func() { p.psql("alter database shop reset all") }) }
+		return p, func(w rig.Warning) { w.Do(`"missing"`, func() { p.psql("alter database shop reset all") }) }
 	}},
-	{"damage", "the data of this copy is damaged", func(c *cluster, p, _ *machine) (*machine, func(warning)) {
+	{"damage", "the data of this copy is damaged", func(c *cluster, p, _ *machine) (*machine, remedy) {
 		file := p.psql("create table victim as select generate_series(1, 1000) n", "vacuum freeze analyze victim",
 			"checkpoint", "select pg_relation_filepath('victim')")
 		c.overwrite(p.Path("pg/0/data/"+file), 8000)
 		c.wantFailure("shard backup create pg/0 --wait", "is damaged")
-		return p, func(w warning) {
+		return p, func(w rig.Warning) {
 			p.MayLoseCopy()
-			w.run(`cairn shard transfer [^;]+`)
+			w.Run(`cairn shard transfer [^;]+`)
 			c.healthy()
-			w.run(rebuildCommand)
-			c.healthy().awaitWarning("is damaged").run(`cairn shard backup create \S+ --wait`)
+			w.Run(rebuildCommand)
+			c.healthy().AwaitWarning("is damaged").Run(`cairn shard backup create \S+ --wait`)
 		}
 	}},
 	// This case is the last, because a copy that is rebuilt would need the slot again.
-	{"shortfalls", "physical slot barman", func(c *cluster, p, s *machine) (*machine, func(warning)) {
+	{"shortfalls", "physical slot barman", func(c *cluster, p, s *machine) (*machine, remedy) {
 		p.psql("select pg_create_physical_replication_slot('barman', true)")
-		return s, func(warning) {
+		return s, func(rig.Warning) {
 			for _, m := range c.others(p) {
-				m.awaitWarning("physical slot barman").run(`cairn-postgres psql -c ".*"`)
+				m.AwaitWarning("physical slot barman").Run(`cairn-postgres psql -c ".*"`)
 			}
 		}
 	}},
@@ -224,74 +201,8 @@ func (c *cluster) followAdvice(cases []warningCase) {
 		c.Step(fault.topic, func() {
 			primary := c.healthy()
 			m, follow := fault.inject(c, primary, c.others(primary)[0])
-			follow(m.awaitWarning(fault.cause))
+			follow(m.AwaitWarning(fault.cause))
 			c.awaitProblem(noProblems)
 		})
 	}
-}
-
-// warning is a problem that cairn status has printed about a machine, with its next step.
-type warning struct {
-	machine *machine
-	cause   string // the part of the text by which it was found
-	text    string
-}
-
-func (m *machine) awaitWarning(cause string) warning {
-	m.cluster.Helper()
-	w := warning{machine: m, cause: cause}
-	m.cluster.Await("the problem "+cause, func() error {
-		out, err := m.cluster.Try("status", "-o", "json")
-		var status struct {
-			Problems []struct{ Cause, Next string }
-		}
-		err = errors.Join(err, json.Unmarshal([]byte(out), &status))
-		for _, p := range status.Problems {
-			if rig.Contains(p.Cause, "pg/0 on "+m.Name, cause) == nil {
-				w.text = p.Cause + "\n" + p.Next
-				return nil
-			}
-		}
-		return errors.Join(err, fmt.Errorf("got the problems %q", status.Problems))
-	})
-	m.cluster.Log(w.text)
-	return w
-}
-
-// find returns the part of the warning that a pattern matches. values has pairs of a placeholder and its value.
-func (w warning) find(pattern string, values ...string) string {
-	w.machine.cluster.Helper()
-	found := regexp.MustCompile(pattern).FindString(w.text)
-	if found == "" {
-		w.machine.cluster.Fatalf("got the warning %q, want %#q in it", w.text, pattern)
-	}
-	return strings.NewReplacer(values...).Replace(found)
-}
-
-// run runs the command that find returns, and returns its output.
-func (w warning) run(pattern string, values ...string) string {
-	w.machine.cluster.Helper()
-	out, err := w.machine.shell(w.find(pattern, values...))
-	w.machine.cluster.Must(err)
-	return out
-}
-
-// awaitEnd waits until cairn status no longer has the warning, although it may have others.
-func (w warning) awaitEnd() {
-	c := w.machine.cluster
-	c.Helper()
-	c.Await("the end of the problem "+w.cause, func() error {
-		out, err := c.Try("status", "-o", "json")
-		if strings.Contains(out, w.cause) {
-			return errors.New(out)
-		}
-		return err
-	})
-}
-
-// do takes an action that is no command, after checking that the warning names it.
-func (w warning) do(named string, action func()) {
-	w.machine.cluster.Helper()
-	w.machine.cluster.Must(rig.Contains(w.text, named))
-	action()
 }

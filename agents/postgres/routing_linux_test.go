@@ -193,7 +193,7 @@ func TestOnlyAgentHasCapability(t *testing.T) {
 			m.ownDir("pg")
 			agent := func(launch string) *exec.Cmd {
 				return exec.Command("nsenter", strings.Fields(fmt.Sprintf("--net=%s %s %s/cairn-postgres run %s",
-					m.network, launch, tools, m.Path("postgres.yaml")))...)
+					m.Network, launch, tools, m.Path("postgres.yaml")))...)
 			}
 			_, err := rig.Output(agent(asServerUser))
 			l.Must(rig.Contains(fmt.Sprint(err), "needs the capability CAP_NET_ADMIN"))

@@ -239,7 +239,7 @@ func TestPasswordIsRotatedWithoutRestart(t *testing.T) {
 	writePassword("third") // the agents keep the second one until the role changes
 	c.awaitProblem("has a new password")
 	failOver("b")
-	c.healthy().awaitWarning("has a new password").run(`cairn-postgres psql .*`, `cairn'`, `cairn' <<<$'third\nthird'`)
+	c.healthy().AwaitWarning("has a new password").Run(`cairn-postgres psql .*`, `cairn'`, `cairn' <<<$'third\nthird'`)
 	c.awaitProblem("No problems found")
 	c.transfer(c.others(c.primary())[0])
 	c.awaitRows("a,b")

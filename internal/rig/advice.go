@@ -11,6 +11,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -21,6 +22,8 @@ import (
 type Warning struct {
 	Machine *Machine
 	Text    string
+
+	cause string // the part of Text by which it was found
 }
 
 // problem is an entry of cairn status.
@@ -57,11 +60,11 @@ func WantTopics(t *testing.T, topics []string, patterns ...string) {
 // AwaitWarning waits until cairn status reports a problem of the machine whose cause contains a text.
 func (m *Machine) AwaitWarning(cause string) Warning {
 	m.cluster.Helper()
-	w := Warning{Machine: m}
+	w := Warning{Machine: m, cause: cause}
 	m.cluster.Await("the problem "+cause, func() error {
 		problems, err := m.cluster.problems()
 		for _, p := range problems {
-			if Contains(p.Cause, " on "+m.Name+": ", cause) == nil {
+			if Contains(p.Cause, " on "+m.Name, cause) == nil {
 				w.Text = p.Cause + "\n" + p.Next
 				return nil
 			}
@@ -104,19 +107,37 @@ func (m *Machine) Shell(script string) (string, error) {
 	cfg := m.cluster.cfg
 	ctx, cancel := context.WithTimeout(m.cluster.Context(), commandTimeout)
 	defer cancel()
-	defaultFile := fmt.Sprintf(`cairn-%s() { command cairn-%[1]s "$1" %s "${@:2}"; }`,
-		cfg.Agent, m.Path(cfg.Agent+".yaml"))
-	cmd := exec.CommandContext(ctx, "bash", "-ec", defaultFile+"\n"+script)
+	defaultFile := fmt.Sprintf(`cairn-%s() {
+		case $1 in cli | psql | reload | status | stop) set -- $1 %s "${@:2}"; esac
+		command cairn-%[1]s "$@"
+	}`, cfg.Agent, m.Path(cfg.Agent+".yaml"))
+	args := append(m.enterNetwork(), "bash", "-ec", defaultFile+"\n"+script)
+	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Env = append(os.Environ(), "PATH="+cfg.Tools+":"+os.Getenv("PATH"), "CAIRN_HOST="+m.Host())
-	cmd.WaitDelay = time.Second // a child of the shell may hang
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // without a terminal, psql reads passwords from its input
+	cmd.WaitDelay = time.Second                          // a child of the shell may hang
 	return Output(cmd)
 }
 
-// Run runs the command that a pattern finds in the warning. values has pairs of a placeholder and its value.
-func (w Warning) Run(pattern string, values ...string) {
+// Run runs the command that Find returns, and returns its output.
+func (w Warning) Run(pattern string, values ...string) string {
 	w.Machine.cluster.Helper()
-	_, err := w.Machine.Shell(strings.NewReplacer(values...).Replace(w.Find(pattern)))
+	out, err := w.Machine.Shell(w.Find(pattern, values...))
 	w.Machine.cluster.Must(err)
+	return out
+}
+
+// AwaitEnd waits until cairn status no longer has the warning, although it may have others.
+func (w Warning) AwaitEnd() {
+	c := w.Machine.cluster
+	c.Helper()
+	c.Await("the end of the problem "+w.cause, func() error {
+		out, err := c.Try("status", "-o", "json")
+		if strings.Contains(out, w.cause) {
+			return errors.New(out)
+		}
+		return err
+	})
 }
 
 // Do takes an action that is no command, after checking that the warning names it.
@@ -136,14 +157,15 @@ func (w Warning) ReadLog(text string) {
 	})
 }
 
-// Find returns the part of the warning that matches a pattern. It ends the test if there is none.
-func (w Warning) Find(pattern string) string {
+// Find returns the part of the warning that matches a pattern. It ends the test if there is none. values has
+// pairs of a placeholder and its value.
+func (w Warning) Find(pattern string, values ...string) string {
 	w.Machine.cluster.Helper()
 	found := regexp.MustCompile(pattern).FindString(w.Text)
 	if found == "" {
 		w.Machine.cluster.Fatalf("got the warning %q, want %#q in it", w.Text, pattern)
 	}
-	return found
+	return strings.NewReplacer(values...).Replace(found)
 }
 
 func (c *Cluster) problems() ([]problem, error) {

@@ -32,13 +32,22 @@ type Machine struct {
 	Name, IP, Dir string
 	Program       string   // the path of cairn
 	Flags         []string // additional flags of cairn start
-	Wrapper       []string // a command that runs the node, such as nsenter with its flags
+	Network       string   // the path of its network namespace, if it has one
+	Wrapper       []string // a command that runs the node, such as unshare with its flags
 
 	cluster      *Cluster
 	replacesLost bool
 	isFounder    bool
 	node         atomic.Pointer[Process]
 	filesAtKill  map[string]fs.FileInfo // by path; nil unless Kill has ended the latest node
+}
+
+// enterNetwork returns a command that runs its arguments in the machine's network namespace, or nil if it has none.
+func (m *Machine) enterNetwork() []string {
+	if m.Network == "" {
+		return nil
+	}
+	return []string{"nsenter", "--net=" + m.Network}
 }
 
 // Path returns the path of a file below the machine's directory.
@@ -93,7 +102,7 @@ func (m *Machine) StartNode(flags ...string) {
 	} else if m.isFounder {
 		args = append(args, "--bootstrap-expect", strconv.Itoa(len(join)))
 	}
-	args = slices.Concat(m.Wrapper, args, flags, m.Flags)
+	args = slices.Concat(m.enterNetwork(), m.Wrapper, args, flags, m.Flags)
 	cmd := exec.Command(args[0], args[1:]...)
 	cmd.Env = append(os.Environ(), c.cfg.Env...)
 	if c.Secure {
