@@ -39,7 +39,7 @@ var machineCases = []warningCase{
 	{"dns", "cannot resolve host name", func(c *cluster, _, s *machine) (*machine, remedy) {
 		s.Write("hosts", "")
 		return s, func(w rig.Warning) {
-			w.Do("add the names to /etc/hosts", func() { s.Write("hosts", c.hostsFile()) })
+			w.Do("add the name to /etc/hosts", func() { s.Write("hosts", c.hostsFile()) })
 		}
 	}},
 	{"loopback", "resolves to 127.0.1.1", func(c *cluster, _, s *machine) (*machine, remedy) {

@@ -36,12 +36,7 @@ func (w *Watcher) watchNames(ctx context.Context) {
 				warnings = append(warnings, warning)
 			}
 		}
-		if len(warnings) == 0 {
-			w.local.Warnings().Clear(local.TopicNames)
-		} else {
-			w.local.Warnings().Setf(local.TopicNames, "%s: repair DNS, or add the names to /etc/hosts on this machine",
-				strings.Join(warnings, "; "))
-		}
+		w.local.Warnings().Set(local.TopicNames, strings.Join(warnings, "; "))
 		if tasks.Wait(ctx, tasks.Aligned(tasks.UpkeepInterval)) != nil {
 			return
 		}
