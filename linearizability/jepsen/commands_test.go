@@ -33,8 +33,11 @@ var exemptCommands = map[string]string{
 	"shard split":      "the operators of jepsen search --splits send its request through the API",
 	"shard promote":    "it needs a foreign primary, which only PostgreSQL can follow",
 	"snapshot convert": "it converts a file of etcd, without a cluster",
+	"snapshot keygen":  "it writes a file, without a cluster",
 	"upgrade finalize": "the simulated machines have only one version of Cairn",
 	"upgrade start":    "the simulated machines have only one version of Cairn",
+
+	"shard-group rediscover": "no run loses all stores of a cluster with shards; node/e2e/snapshot_test.go does",
 }
 
 func TestHarnessRunsEveryCommandThatChangesSomething(t *testing.T) {
