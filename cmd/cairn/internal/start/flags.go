@@ -86,7 +86,7 @@ func (f *startFlags) clusterFlags(fs *pflag.FlagSet) {
 		"create a cluster as soon as `N` nodes, including this one, have found each other")
 	fs.BoolVar(&f.replaceLost, "replace-lost", false,
 		"join as a new node, and retire the previous node at this address, whose store is lost")
-	fs.StringVar(&f.lostNode, "lost-node", "", "with --replace-lost, refuse to retire any other node than `NODE`")
+	fs.StringVar(&f.lostNode, "lost-node", "", "with --replace-lost, retire only the node with this `NAME`")
 	fs.DurationVar(&f.supportDuration, "support-duration", support.SupportDuration,
 		"ask the other nodes for support that lasts this long; support is their promise not to replace this node's "+
 			"leaders, so this is about the time of a failover after a crash; the maximum is "+
