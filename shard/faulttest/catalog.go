@@ -15,6 +15,7 @@ type fault struct {
 	needsDevice  bool
 	mayJoinChore bool               // writes must resume soon, and the fault works while a chore disturbs the servers
 	hurried      bool               // the clients hardly pause
+	blocksLeader bool               // the leader stays alive, so the outage depends on Cairn's patience
 	applies      func(*scene) error // returns inapplicable or nil; may be nil
 	inject       func(*scene)
 
@@ -250,6 +251,7 @@ func (a action) at(t target, cfg Config) fault {
 		name:         a.name + "/" + string(t),
 		impact:       impact{agentDown: a.traits&stopsAgent != 0, destroys: a.traits&losesData != 0 && t == all},
 		needsDevice:  a.traits&needsDevice != 0,
+		blocksLeader: t == leader && a.traits&(hangsDisk|hangsServer) != 0,
 		mayJoinChore: t != all && a.traits&(needsMajority|needsSpare|hangsDisk|swapsFiles) == 0,
 		inject: func(s *scene) {
 			s.hit = s.find(t)

@@ -60,7 +60,8 @@
 //     it also survives a loss of power on all machines.
 //   - No read is stale. If a watchdog does the fencing, this holds only while the agent runs.
 //   - While a majority is unharmed, writes resume within [Config.MaxOutage]. If the leader's machine is down or cut
-//     off, another machine serves them.
+//     off, another machine serves them. A hand-over precedes each fault that blocks the leader, because Cairn waits
+//     longer after a series of failovers.
 //   - A frozen volume causes no failover, and ends no connection of a client.
 //   - A short pause and a busy server cause no change of the leader.
 //   - After the fault, all copies catch up without an operator. If the data of most machines is gone, the shard may

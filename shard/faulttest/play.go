@@ -31,6 +31,15 @@ func (c *cluster) play(ctx context.Context, f fault) (Result, error) {
 	}
 	began := time.Now()
 	s.startLoads(f)
+	if f.blocksLeader && c.cairn != nil && len(s.followers) > 0 {
+		// Each failover of the earlier faults would double Cairn's patience. A hand-over resets that brake.
+		s.switchOver(1)
+		if layouts, err := c.awaitHealth(ctx, recoveryTimeout); err == nil {
+			before, s.layout = layouts, layouts[0]
+		} else {
+			s.must(err)
+		}
+	}
 	s.begin = c.now()
 	var injected, healed time.Duration
 	var after []layout
