@@ -102,6 +102,8 @@ type ShardGroup struct {
 	Name     string
 	Endpoint string // HOST:PORT at which the database's clients and its other nodes reach this process
 	Storage  shard.Storage
+	// Raft replaces Storage if the database runs Raft for each shard, and so elects its own leaders.
+	Raft shard.Raft
 	// Socket replaces Storage if the database runs in another process: it is the Unix socket of that agent (package
 	// shard/agent).
 	Socket string

@@ -115,7 +115,7 @@ func (n *Node) Start(ctx context.Context) error {
 	// A storage agent may still act on a lease that the previous process lent to it, so the store requests no support
 	// for MaxLoan. Without support the node would lose any leadership that it was given, so it serves no connection
 	// until then.
-	usesAgent := func(g shards.Group) bool { return g.Storage == nil }
+	usesAgent := func(g shards.Group) bool { return g.Storage == nil && g.Raft == nil }
 	if n.disk.Incarnation() > 1 && slices.ContainsFunc(n.cfg.Shards, usesAgent) {
 		<-time.After(n.lockedAt.Add(leadership.MaxLoan).Sub(n.faults.clock()))
 	}

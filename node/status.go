@@ -23,7 +23,6 @@ import (
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
-	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -368,7 +367,7 @@ func (n *Node) newDelivery(m *member) *configsync.Delivery {
 		receivers = append(receivers, configsync.Receiver{
 			Document:     cmp.Or(g.Document, g.Name),
 			Group:        g.Name,
-			Configurable: g.Storage.(shard.Configurable),
+			Configurable: g.Configurable,
 			HandOver:     m.shards.HandOverForRestart,
 		})
 	}

@@ -16,7 +16,8 @@ type Archiver interface {
 	// may take a full backup instead of an incremental one.
 	//
 	// ctx ends when the copy stops leading. BackUp must then abandon the backup and return promptly. A node that
-	// hangs cannot end ctx, so also give up when Copy.HasLease has been false for longer than Copy.FailoverAfter.
+	// hangs cannot end ctx, so also give up when Copy.HasLease has been false for longer than Copy.FailoverAfter. For
+	// a Raft, e is the published epoch, and BackUp should give up when the member no longer leads.
 	BackUp(ctx context.Context, id ID, e Epoch, incremental bool) error
 	// ListBackups reads the shard's complete backups from the repository, in any order. It works on any copy, and also
 	// during a backup. If the repository cannot be read, it must return an error instead of an empty list.

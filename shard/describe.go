@@ -16,10 +16,13 @@ type Description struct {
 	// Name is the kind of database in lower case, such as "postgres". Cairn ignores a description without a name.
 	Name string
 	// Acks lists the ways in which the storage can acknowledge a write. The first is the default of a new group. An
-	// empty list stands for AcksMajority alone. Groups with witnesses also need the capability InSync.
+	// empty list stands for AcksMajority alone. Groups with witnesses also need the capability InSync. A Raft
+	// leaves the list empty.
 	Acks []Acks
-	// SelfElecting is set if the database elects its own leaders. Acks is then ignored.
+	// SelfElecting has no effect. The etcd agent still sets it.
 	SelfElecting bool
+	// SingleLearner is set by a Raft that allows only one learner at a time. Its groups cannot have observers.
+	SingleLearner bool
 	// FailoverAfter is the least default of the policy failover_after, for a database whose failover is costly. Only
 	// the group's own policy can set a shorter wait. Zero leaves the default to the cluster.
 	FailoverAfter time.Duration

@@ -4,6 +4,8 @@
 // If the database keeps this contract, at most one copy of a shard serves at any time, and a new leader has every write
 // that was committed (see [Copy.Committed]).
 //
+// A database that runs Raft for each shard elects its own leaders. It implements the smaller contract [Raft] instead.
+//
 // A service without data needs none of this. It passes a function to [Owner], which is called for each shard that the
 // process owns.
 //
@@ -187,18 +189,4 @@
 //   - A [Supervisor] runs a separate database server for each copy.
 //   - A [Replacer] restores a shard from a backup, or upgrades its data to a new format.
 //   - An [Archiver] takes backups, on a schedule and on request.
-//
-// # Databases that elect their own leaders
-//
-// In a group that was created with --replication self-electing, Cairn places the members, and publishes the leader that
-// the database reports in [Election.Leader]. Cairn never calls Fence or Lead, and uses the other methods as follows:
-//
-//   - It calls Follow on every member whenever the shard changes. At epoch 0 the members form a new shard, and at later
-//     epochs they join the existing one.
-//   - It calls Confirm on the leader to change the database's membership, and Yield to transfer the leadership.
-//   - It may call Drop on a removed member before Confirm reaches the leader. Drop must fail for as long as the other
-//     members have no quorum without the removed one. If the whole group is dropped, all members get Drop without a
-//     Confirm, so the last members must not wait for a quorum.
-//
-// Package [github.com/cairndb/cairn/agents/etcd] manages etcd this way.
 package shard

@@ -104,9 +104,8 @@ type Divergence struct {
 	Reconciled Epoch
 }
 
-// Election is the part of a Status for a database that elects its own leaders (see Description.SelfElecting).
+// Election is ignored.
 type Election struct {
-	// Leader is the replica that leads according to this copy, or 0, and Term is its epoch.
 	Leader uint64
 	Term   Epoch
 }

@@ -85,8 +85,8 @@ type Copy struct {
 	// true again within about that time: delay clients instead of failing them, and add this duration to the time after
 	// which the storage reports a missing lease as Down. An operator can change it at any time.
 	FailoverAfter func() time.Duration
-	// Notify makes Cairn read the copy's Status soon. Call it when Conditions, Divergence.SetAside or Election
-	// changes, and when a follower catches up, falls behind or stalls. It does not block.
+	// Notify makes Cairn read the copy's Status soon. Call it when Conditions or Divergence.SetAside changes,
+	// and when a follower catches up, falls behind or stalls. It does not block.
 	Notify func()
 
 	// Every database needs the fields above. Each of the following matters only to a storage with the named feature.
@@ -200,7 +200,7 @@ type Status struct {
 
 	Usage      Usage          // balancing
 	Divergence Divergence     // asynchronous groups and recoveries
-	Election   Election       // databases that elect their own leaders
+	Election   Election       // ignored; the etcd agent still sets it
 	Upstream   UpstreamStatus // primaries that Cairn does not manage
 
 	// Accepted is the highest epoch that the copy has accepted. After the loss of all of Cairn's stores, it tells Cairn

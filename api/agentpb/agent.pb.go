@@ -24,6 +24,56 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// StartMode is the way in which a member is created. See shard.StartMode.
+type StartMode int32
+
+const (
+	StartMode_START_MODE_UNSPECIFIED StartMode = 0 // join
+	StartMode_START_MODE_BOOTSTRAP   StartMode = 1
+	StartMode_START_MODE_RECOVER     StartMode = 2
+)
+
+// Enum value maps for StartMode.
+var (
+	StartMode_name = map[int32]string{
+		0: "START_MODE_UNSPECIFIED",
+		1: "START_MODE_BOOTSTRAP",
+		2: "START_MODE_RECOVER",
+	}
+	StartMode_value = map[string]int32{
+		"START_MODE_UNSPECIFIED": 0,
+		"START_MODE_BOOTSTRAP":   1,
+		"START_MODE_RECOVER":     2,
+	}
+)
+
+func (x StartMode) Enum() *StartMode {
+	p := new(StartMode)
+	*p = x
+	return p
+}
+
+func (x StartMode) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (StartMode) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_agentpb_agent_proto_enumTypes[0].Descriptor()
+}
+
+func (StartMode) Type() protoreflect.EnumType {
+	return &file_api_agentpb_agent_proto_enumTypes[0]
+}
+
+func (x StartMode) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use StartMode.Descriptor instead.
+func (StartMode) EnumDescriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{0}
+}
+
 type AttachRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	NodeId    uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -189,11 +239,11 @@ func (x *AttachResponse) GetDescription() *Description {
 type Description struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Acks          []metapb.ShardAcks     `protobuf:"varint,2,rep,packed,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"` // MAJORITY, ASYNC or both; the first is the default
-	SelfElecting  bool                   `protobuf:"varint,3,opt,name=self_electing,json=selfElecting,proto3" json:"self_electing,omitempty"`
+	Acks          []metapb.ShardAcks     `protobuf:"varint,2,rep,packed,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"`    // MAJORITY, ASYNC or both; the first is the default
 	FailoverAfter uint64                 `protobuf:"varint,4,opt,name=failover_after,json=failoverAfter,proto3" json:"failover_after,omitempty"` // nanoseconds
 	Title         string                 `protobuf:"bytes,5,opt,name=title,proto3" json:"title,omitempty"`
 	Terms         *metapb.StorageTerms   `protobuf:"bytes,6,opt,name=terms,proto3" json:"terms,omitempty"`
+	SingleLearner bool                   `protobuf:"varint,7,opt,name=single_learner,json=singleLearner,proto3" json:"single_learner,omitempty"` // feature "raft"
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -242,13 +292,6 @@ func (x *Description) GetAcks() []metapb.ShardAcks {
 	return nil
 }
 
-func (x *Description) GetSelfElecting() bool {
-	if x != nil {
-		return x.SelfElecting
-	}
-	return false
-}
-
 func (x *Description) GetFailoverAfter() uint64 {
 	if x != nil {
 		return x.FailoverAfter
@@ -268,6 +311,13 @@ func (x *Description) GetTerms() *metapb.StorageTerms {
 		return x.Terms
 	}
 	return nil
+}
+
+func (x *Description) GetSingleLearner() bool {
+	if x != nil {
+		return x.SingleLearner
+	}
+	return false
 }
 
 type LendRequest struct {
@@ -1518,8 +1568,6 @@ type CopyStatus struct {
 	Requests          uint64                  `protobuf:"varint,5,opt,name=requests,proto3" json:"requests,omitempty"`
 	CopyMicros        int64                   `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`
 	SetAside          string                  `protobuf:"bytes,8,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
-	Leader            uint64                  `protobuf:"varint,9,opt,name=leader,proto3" json:"leader,omitempty"`
-	Term              uint64                  `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`
 	UpstreamRunning   bool                    `protobuf:"varint,14,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"`
 	UpstreamShutDown  bool                    `protobuf:"varint,15,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
 	Archive           *metapb.ShardArchive    `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
@@ -1615,20 +1663,6 @@ func (x *CopyStatus) GetSetAside() string {
 		return x.SetAside
 	}
 	return ""
-}
-
-func (x *CopyStatus) GetLeader() uint64 {
-	if x != nil {
-		return x.Leader
-	}
-	return 0
-}
-
-func (x *CopyStatus) GetTerm() uint64 {
-	if x != nil {
-		return x.Term
-	}
-	return 0
 }
 
 func (x *CopyStatus) GetUpstreamRunning() bool {
@@ -1805,6 +1839,960 @@ func (x *Follower) GetStalled() bool {
 	return false
 }
 
+// Identity names a member of the database's Raft cluster. See shard.Identity.
+type Identity struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Cluster       uint64                 `protobuf:"varint,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	Member        uint64                 `protobuf:"varint,3,opt,name=member,proto3" json:"member,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Identity) Reset() {
+	*x = Identity{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Identity) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Identity) ProtoMessage() {}
+
+func (x *Identity) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Identity.ProtoReflect.Descriptor instead.
+func (*Identity) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *Identity) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *Identity) GetCluster() uint64 {
+	if x != nil {
+		return x.Cluster
+	}
+	return 0
+}
+
+func (x *Identity) GetMember() uint64 {
+	if x != nil {
+		return x.Member
+	}
+	return 0
+}
+
+type Peer struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Member        uint64                 `protobuf:"varint,1,opt,name=member,proto3" json:"member,omitempty"`
+	Endpoint      string                 `protobuf:"bytes,2,opt,name=endpoint,proto3" json:"endpoint,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Peer) Reset() {
+	*x = Peer{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Peer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Peer) ProtoMessage() {}
+
+func (x *Peer) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Peer.ProtoReflect.Descriptor instead.
+func (*Peer) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *Peer) GetMember() uint64 {
+	if x != nil {
+		return x.Member
+	}
+	return 0
+}
+
+func (x *Peer) GetEndpoint() string {
+	if x != nil {
+		return x.Endpoint
+	}
+	return ""
+}
+
+type StartMemberRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Identity      *Identity              `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
+	Mode          StartMode              `protobuf:"varint,2,opt,name=mode,proto3,enum=cairn.agent.v1.StartMode" json:"mode,omitempty"`
+	Voters        []*Peer                `protobuf:"bytes,3,rep,name=voters,proto3" json:"voters,omitempty"`
+	Peers         []*Peer                `protobuf:"bytes,4,rep,name=peers,proto3" json:"peers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StartMemberRequest) Reset() {
+	*x = StartMemberRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StartMemberRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StartMemberRequest) ProtoMessage() {}
+
+func (x *StartMemberRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StartMemberRequest.ProtoReflect.Descriptor instead.
+func (*StartMemberRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *StartMemberRequest) GetIdentity() *Identity {
+	if x != nil {
+		return x.Identity
+	}
+	return nil
+}
+
+func (x *StartMemberRequest) GetMode() StartMode {
+	if x != nil {
+		return x.Mode
+	}
+	return StartMode_START_MODE_UNSPECIFIED
+}
+
+func (x *StartMemberRequest) GetVoters() []*Peer {
+	if x != nil {
+		return x.Voters
+	}
+	return nil
+}
+
+func (x *StartMemberRequest) GetPeers() []*Peer {
+	if x != nil {
+		return x.Peers
+	}
+	return nil
+}
+
+type StartMemberResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StartMemberResponse) Reset() {
+	*x = StartMemberResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StartMemberResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StartMemberResponse) ProtoMessage() {}
+
+func (x *StartMemberResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StartMemberResponse.ProtoReflect.Descriptor instead.
+func (*StartMemberResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{29}
+}
+
+type AddLearnerRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Peer          *Peer                  `protobuf:"bytes,2,opt,name=peer,proto3" json:"peer,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AddLearnerRequest) Reset() {
+	*x = AddLearnerRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AddLearnerRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AddLearnerRequest) ProtoMessage() {}
+
+func (x *AddLearnerRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AddLearnerRequest.ProtoReflect.Descriptor instead.
+func (*AddLearnerRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *AddLearnerRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *AddLearnerRequest) GetPeer() *Peer {
+	if x != nil {
+		return x.Peer
+	}
+	return nil
+}
+
+type AddLearnerResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AddLearnerResponse) Reset() {
+	*x = AddLearnerResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AddLearnerResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AddLearnerResponse) ProtoMessage() {}
+
+func (x *AddLearnerResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AddLearnerResponse.ProtoReflect.Descriptor instead.
+func (*AddLearnerResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{31}
+}
+
+type PromoteLearnerRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Peer          *Peer                  `protobuf:"bytes,2,opt,name=peer,proto3" json:"peer,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PromoteLearnerRequest) Reset() {
+	*x = PromoteLearnerRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PromoteLearnerRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PromoteLearnerRequest) ProtoMessage() {}
+
+func (x *PromoteLearnerRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PromoteLearnerRequest.ProtoReflect.Descriptor instead.
+func (*PromoteLearnerRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *PromoteLearnerRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *PromoteLearnerRequest) GetPeer() *Peer {
+	if x != nil {
+		return x.Peer
+	}
+	return nil
+}
+
+type PromoteLearnerResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PromoteLearnerResponse) Reset() {
+	*x = PromoteLearnerResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PromoteLearnerResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PromoteLearnerResponse) ProtoMessage() {}
+
+func (x *PromoteLearnerResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PromoteLearnerResponse.ProtoReflect.Descriptor instead.
+func (*PromoteLearnerResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{33}
+}
+
+type RemoveMemberRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Member        uint64                 `protobuf:"varint,2,opt,name=member,proto3" json:"member,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemoveMemberRequest) Reset() {
+	*x = RemoveMemberRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemoveMemberRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemoveMemberRequest) ProtoMessage() {}
+
+func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemoveMemberRequest.ProtoReflect.Descriptor instead.
+func (*RemoveMemberRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *RemoveMemberRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *RemoveMemberRequest) GetMember() uint64 {
+	if x != nil {
+		return x.Member
+	}
+	return 0
+}
+
+type RemoveMemberResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemoveMemberResponse) Reset() {
+	*x = RemoveMemberResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemoveMemberResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemoveMemberResponse) ProtoMessage() {}
+
+func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemoveMemberResponse.ProtoReflect.Descriptor instead.
+func (*RemoveMemberResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{35}
+}
+
+type TransferLeadershipRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	To            *Peer                  `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TransferLeadershipRequest) Reset() {
+	*x = TransferLeadershipRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TransferLeadershipRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TransferLeadershipRequest) ProtoMessage() {}
+
+func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
+func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *TransferLeadershipRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *TransferLeadershipRequest) GetTo() *Peer {
+	if x != nil {
+		return x.To
+	}
+	return nil
+}
+
+type TransferLeadershipResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TransferLeadershipResponse) Reset() {
+	*x = TransferLeadershipResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TransferLeadershipResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TransferLeadershipResponse) ProtoMessage() {}
+
+func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
+func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{37}
+}
+
+type DeleteMemberRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteMemberRequest) Reset() {
+	*x = DeleteMemberRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteMemberRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteMemberRequest) ProtoMessage() {}
+
+func (x *DeleteMemberRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteMemberRequest.ProtoReflect.Descriptor instead.
+func (*DeleteMemberRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *DeleteMemberRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+type DeleteMemberResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteMemberResponse) Reset() {
+	*x = DeleteMemberResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteMemberResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteMemberResponse) ProtoMessage() {}
+
+func (x *DeleteMemberResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteMemberResponse.ProtoReflect.Descriptor instead.
+func (*DeleteMemberResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{39}
+}
+
+type ListMembersRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shards        []uint32               `protobuf:"varint,1,rep,packed,name=shards,proto3" json:"shards,omitempty"` // none: all
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListMembersRequest) Reset() {
+	*x = ListMembersRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListMembersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListMembersRequest) ProtoMessage() {}
+
+func (x *ListMembersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListMembersRequest.ProtoReflect.Descriptor instead.
+func (*ListMembersRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *ListMembersRequest) GetShards() []uint32 {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+type ListMembersResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Members       []*MemberStatus        `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListMembersResponse) Reset() {
+	*x = ListMembersResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListMembersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListMembersResponse) ProtoMessage() {}
+
+func (x *ListMembersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListMembersResponse.ProtoReflect.Descriptor instead.
+func (*ListMembersResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *ListMembersResponse) GetMembers() []*MemberStatus {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+// MemberStatus is the state of a member. See shard.RaftStatus.
+type MemberStatus struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Identity      *Identity              `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
+	Leader        uint64                 `protobuf:"varint,2,opt,name=leader,proto3" json:"leader,omitempty"`
+	Term          uint64                 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
+	LastIndex     uint64                 `protobuf:"varint,4,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
+	LastTerm      uint64                 `protobuf:"varint,5,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
+	Members       []*MemberProgress      `protobuf:"bytes,6,rep,name=members,proto3" json:"members,omitempty"`
+	Bytes         int64                  `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Lost          bool                   `protobuf:"varint,8,opt,name=lost,proto3" json:"lost,omitempty"`
+	Conditions    []*metapb.Condition    `protobuf:"bytes,9,rep,name=conditions,proto3" json:"conditions,omitempty"`
+	Requests      uint64                 `protobuf:"varint,10,opt,name=requests,proto3" json:"requests,omitempty"`
+	CopyMicros    int64                  `protobuf:"varint,11,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`
+	Needs         map[string]int64       `protobuf:"bytes,12,rep,name=needs,proto3" json:"needs,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // bytes by use
+	Archive       *metapb.ShardArchive   `protobuf:"bytes,13,opt,name=archive,proto3" json:"archive,omitempty"`
+	Connection    string                 `protobuf:"bytes,14,opt,name=connection,proto3" json:"connection,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MemberStatus) Reset() {
+	*x = MemberStatus{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MemberStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MemberStatus) ProtoMessage() {}
+
+func (x *MemberStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MemberStatus.ProtoReflect.Descriptor instead.
+func (*MemberStatus) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *MemberStatus) GetIdentity() *Identity {
+	if x != nil {
+		return x.Identity
+	}
+	return nil
+}
+
+func (x *MemberStatus) GetLeader() uint64 {
+	if x != nil {
+		return x.Leader
+	}
+	return 0
+}
+
+func (x *MemberStatus) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+func (x *MemberStatus) GetLastIndex() uint64 {
+	if x != nil {
+		return x.LastIndex
+	}
+	return 0
+}
+
+func (x *MemberStatus) GetLastTerm() uint64 {
+	if x != nil {
+		return x.LastTerm
+	}
+	return 0
+}
+
+func (x *MemberStatus) GetMembers() []*MemberProgress {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+func (x *MemberStatus) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *MemberStatus) GetLost() bool {
+	if x != nil {
+		return x.Lost
+	}
+	return false
+}
+
+func (x *MemberStatus) GetConditions() []*metapb.Condition {
+	if x != nil {
+		return x.Conditions
+	}
+	return nil
+}
+
+func (x *MemberStatus) GetRequests() uint64 {
+	if x != nil {
+		return x.Requests
+	}
+	return 0
+}
+
+func (x *MemberStatus) GetCopyMicros() int64 {
+	if x != nil {
+		return x.CopyMicros
+	}
+	return 0
+}
+
+func (x *MemberStatus) GetNeeds() map[string]int64 {
+	if x != nil {
+		return x.Needs
+	}
+	return nil
+}
+
+func (x *MemberStatus) GetArchive() *metapb.ShardArchive {
+	if x != nil {
+		return x.Archive
+	}
+	return nil
+}
+
+func (x *MemberStatus) GetConnection() string {
+	if x != nil {
+		return x.Connection
+	}
+	return ""
+}
+
+type MemberProgress struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Member        uint64                 `protobuf:"varint,1,opt,name=member,proto3" json:"member,omitempty"`
+	Voter         bool                   `protobuf:"varint,2,opt,name=voter,proto3" json:"voter,omitempty"`
+	CaughtUp      bool                   `protobuf:"varint,3,opt,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
+	BytesLeft     int64                  `protobuf:"varint,4,opt,name=bytes_left,json=bytesLeft,proto3" json:"bytes_left,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MemberProgress) Reset() {
+	*x = MemberProgress{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MemberProgress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MemberProgress) ProtoMessage() {}
+
+func (x *MemberProgress) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MemberProgress.ProtoReflect.Descriptor instead.
+func (*MemberProgress) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{43}
+}
+
+func (x *MemberProgress) GetMember() uint64 {
+	if x != nil {
+		return x.Member
+	}
+	return 0
+}
+
+func (x *MemberProgress) GetVoter() bool {
+	if x != nil {
+		return x.Voter
+	}
+	return false
+}
+
+func (x *MemberProgress) GetCaughtUp() bool {
+	if x != nil {
+		return x.CaughtUp
+	}
+	return false
+}
+
+func (x *MemberProgress) GetBytesLeft() int64 {
+	if x != nil {
+		return x.BytesLeft
+	}
+	return 0
+}
+
 type VitalsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1813,7 +2801,7 @@ type VitalsRequest struct {
 
 func (x *VitalsRequest) Reset() {
 	*x = VitalsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[26]
+	mi := &file_api_agentpb_agent_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1825,7 +2813,7 @@ func (x *VitalsRequest) String() string {
 func (*VitalsRequest) ProtoMessage() {}
 
 func (x *VitalsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[26]
+	mi := &file_api_agentpb_agent_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1838,7 +2826,7 @@ func (x *VitalsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VitalsRequest.ProtoReflect.Descriptor instead.
 func (*VitalsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{26}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{44}
 }
 
 type VitalsResponse struct {
@@ -1850,7 +2838,7 @@ type VitalsResponse struct {
 
 func (x *VitalsResponse) Reset() {
 	*x = VitalsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	mi := &file_api_agentpb_agent_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1862,7 +2850,7 @@ func (x *VitalsResponse) String() string {
 func (*VitalsResponse) ProtoMessage() {}
 
 func (x *VitalsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	mi := &file_api_agentpb_agent_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1875,7 +2863,7 @@ func (x *VitalsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VitalsResponse.ProtoReflect.Descriptor instead.
 func (*VitalsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{27}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *VitalsResponse) GetVitals() *metapb.StorageVitals {
@@ -1894,7 +2882,7 @@ type CheckRequest struct {
 
 func (x *CheckRequest) Reset() {
 	*x = CheckRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	mi := &file_api_agentpb_agent_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1906,7 +2894,7 @@ func (x *CheckRequest) String() string {
 func (*CheckRequest) ProtoMessage() {}
 
 func (x *CheckRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	mi := &file_api_agentpb_agent_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1919,7 +2907,7 @@ func (x *CheckRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckRequest.ProtoReflect.Descriptor instead.
 func (*CheckRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{28}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *CheckRequest) GetShard() uint32 {
@@ -1938,7 +2926,7 @@ type CheckResponse struct {
 
 func (x *CheckResponse) Reset() {
 	*x = CheckResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	mi := &file_api_agentpb_agent_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1950,7 +2938,7 @@ func (x *CheckResponse) String() string {
 func (*CheckResponse) ProtoMessage() {}
 
 func (x *CheckResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	mi := &file_api_agentpb_agent_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1963,7 +2951,7 @@ func (x *CheckResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckResponse.ProtoReflect.Descriptor instead.
 func (*CheckResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{29}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *CheckResponse) GetConditions() []*metapb.Condition {
@@ -1981,7 +2969,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[30]
+	mi := &file_api_agentpb_agent_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1993,7 +2981,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[30]
+	mi := &file_api_agentpb_agent_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2006,7 +2994,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{30}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{48}
 }
 
 type WatchResponse struct {
@@ -2018,7 +3006,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	mi := &file_api_agentpb_agent_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2030,7 +3018,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	mi := &file_api_agentpb_agent_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2043,7 +3031,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{31}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *WatchResponse) GetShards() []uint32 {
@@ -2062,7 +3050,7 @@ type LimitCopyingRequest struct {
 
 func (x *LimitCopyingRequest) Reset() {
 	*x = LimitCopyingRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	mi := &file_api_agentpb_agent_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2074,7 +3062,7 @@ func (x *LimitCopyingRequest) String() string {
 func (*LimitCopyingRequest) ProtoMessage() {}
 
 func (x *LimitCopyingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	mi := &file_api_agentpb_agent_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2087,7 +3075,7 @@ func (x *LimitCopyingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitCopyingRequest.ProtoReflect.Descriptor instead.
 func (*LimitCopyingRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{32}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *LimitCopyingRequest) GetBytesPerSecond() int64 {
@@ -2105,7 +3093,7 @@ type LimitCopyingResponse struct {
 
 func (x *LimitCopyingResponse) Reset() {
 	*x = LimitCopyingResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[33]
+	mi := &file_api_agentpb_agent_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2117,7 +3105,7 @@ func (x *LimitCopyingResponse) String() string {
 func (*LimitCopyingResponse) ProtoMessage() {}
 
 func (x *LimitCopyingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[33]
+	mi := &file_api_agentpb_agent_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2130,7 +3118,7 @@ func (x *LimitCopyingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitCopyingResponse.ProtoReflect.Descriptor instead.
 func (*LimitCopyingResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{33}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{51}
 }
 
 type PrepareYieldRequest struct {
@@ -2144,7 +3132,7 @@ type PrepareYieldRequest struct {
 
 func (x *PrepareYieldRequest) Reset() {
 	*x = PrepareYieldRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[34]
+	mi := &file_api_agentpb_agent_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2156,7 +3144,7 @@ func (x *PrepareYieldRequest) String() string {
 func (*PrepareYieldRequest) ProtoMessage() {}
 
 func (x *PrepareYieldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[34]
+	mi := &file_api_agentpb_agent_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2169,7 +3157,7 @@ func (x *PrepareYieldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareYieldRequest.ProtoReflect.Descriptor instead.
 func (*PrepareYieldRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{34}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *PrepareYieldRequest) GetShard() uint32 {
@@ -2201,7 +3189,7 @@ type PrepareYieldResponse struct {
 
 func (x *PrepareYieldResponse) Reset() {
 	*x = PrepareYieldResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[35]
+	mi := &file_api_agentpb_agent_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2213,7 +3201,7 @@ func (x *PrepareYieldResponse) String() string {
 func (*PrepareYieldResponse) ProtoMessage() {}
 
 func (x *PrepareYieldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[35]
+	mi := &file_api_agentpb_agent_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2226,7 +3214,7 @@ func (x *PrepareYieldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareYieldResponse.ProtoReflect.Descriptor instead.
 func (*PrepareYieldResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{35}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{53}
 }
 
 type SetPausedRequest struct {
@@ -2239,7 +3227,7 @@ type SetPausedRequest struct {
 
 func (x *SetPausedRequest) Reset() {
 	*x = SetPausedRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[36]
+	mi := &file_api_agentpb_agent_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2251,7 +3239,7 @@ func (x *SetPausedRequest) String() string {
 func (*SetPausedRequest) ProtoMessage() {}
 
 func (x *SetPausedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[36]
+	mi := &file_api_agentpb_agent_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2264,7 +3252,7 @@ func (x *SetPausedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPausedRequest.ProtoReflect.Descriptor instead.
 func (*SetPausedRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{36}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *SetPausedRequest) GetShard() uint32 {
@@ -2289,7 +3277,7 @@ type SetPausedResponse struct {
 
 func (x *SetPausedResponse) Reset() {
 	*x = SetPausedResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[37]
+	mi := &file_api_agentpb_agent_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2301,7 +3289,7 @@ func (x *SetPausedResponse) String() string {
 func (*SetPausedResponse) ProtoMessage() {}
 
 func (x *SetPausedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[37]
+	mi := &file_api_agentpb_agent_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2314,7 +3302,7 @@ func (x *SetPausedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPausedResponse.ProtoReflect.Descriptor instead.
 func (*SetPausedResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{37}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{55}
 }
 
 type BackUpRequest struct {
@@ -2328,7 +3316,7 @@ type BackUpRequest struct {
 
 func (x *BackUpRequest) Reset() {
 	*x = BackUpRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[38]
+	mi := &file_api_agentpb_agent_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2340,7 +3328,7 @@ func (x *BackUpRequest) String() string {
 func (*BackUpRequest) ProtoMessage() {}
 
 func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[38]
+	mi := &file_api_agentpb_agent_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2353,7 +3341,7 @@ func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpRequest.ProtoReflect.Descriptor instead.
 func (*BackUpRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{38}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *BackUpRequest) GetShard() uint32 {
@@ -2385,7 +3373,7 @@ type BackUpResponse struct {
 
 func (x *BackUpResponse) Reset() {
 	*x = BackUpResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	mi := &file_api_agentpb_agent_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2397,7 +3385,7 @@ func (x *BackUpResponse) String() string {
 func (*BackUpResponse) ProtoMessage() {}
 
 func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	mi := &file_api_agentpb_agent_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2410,7 +3398,7 @@ func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpResponse.ProtoReflect.Descriptor instead.
 func (*BackUpResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{39}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{57}
 }
 
 type ListBackupsRequest struct {
@@ -2422,7 +3410,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	mi := &file_api_agentpb_agent_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2434,7 +3422,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	mi := &file_api_agentpb_agent_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2447,7 +3435,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{40}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ListBackupsRequest) GetShard() uint32 {
@@ -2466,7 +3454,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	mi := &file_api_agentpb_agent_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2478,7 +3466,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	mi := &file_api_agentpb_agent_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2491,7 +3479,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{41}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
@@ -2520,7 +3508,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	mi := &file_api_agentpb_agent_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2532,7 +3520,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	mi := &file_api_agentpb_agent_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2545,7 +3533,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{42}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ReplaceRequest) GetId() uint64 {
@@ -2634,7 +3622,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	mi := &file_api_agentpb_agent_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2646,7 +3634,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	mi := &file_api_agentpb_agent_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2659,7 +3647,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{43}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -2679,7 +3667,7 @@ type DiscardRequest struct {
 
 func (x *DiscardRequest) Reset() {
 	*x = DiscardRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[44]
+	mi := &file_api_agentpb_agent_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2691,7 +3679,7 @@ func (x *DiscardRequest) String() string {
 func (*DiscardRequest) ProtoMessage() {}
 
 func (x *DiscardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[44]
+	mi := &file_api_agentpb_agent_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2704,7 +3692,7 @@ func (x *DiscardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscardRequest.ProtoReflect.Descriptor instead.
 func (*DiscardRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{44}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *DiscardRequest) GetShard() uint32 {
@@ -2729,7 +3717,7 @@ type DiscardResponse struct {
 
 func (x *DiscardResponse) Reset() {
 	*x = DiscardResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[45]
+	mi := &file_api_agentpb_agent_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2741,7 +3729,7 @@ func (x *DiscardResponse) String() string {
 func (*DiscardResponse) ProtoMessage() {}
 
 func (x *DiscardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[45]
+	mi := &file_api_agentpb_agent_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2754,7 +3742,7 @@ func (x *DiscardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscardResponse.ProtoReflect.Descriptor instead.
 func (*DiscardResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{45}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{63}
 }
 
 type SwitchRequest struct {
@@ -2769,7 +3757,7 @@ type SwitchRequest struct {
 
 func (x *SwitchRequest) Reset() {
 	*x = SwitchRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[46]
+	mi := &file_api_agentpb_agent_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2781,7 +3769,7 @@ func (x *SwitchRequest) String() string {
 func (*SwitchRequest) ProtoMessage() {}
 
 func (x *SwitchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[46]
+	mi := &file_api_agentpb_agent_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2794,7 +3782,7 @@ func (x *SwitchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SwitchRequest.ProtoReflect.Descriptor instead.
 func (*SwitchRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{46}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *SwitchRequest) GetShard() uint32 {
@@ -2833,7 +3821,7 @@ type SwitchResponse struct {
 
 func (x *SwitchResponse) Reset() {
 	*x = SwitchResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[47]
+	mi := &file_api_agentpb_agent_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2845,7 +3833,7 @@ func (x *SwitchResponse) String() string {
 func (*SwitchResponse) ProtoMessage() {}
 
 func (x *SwitchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[47]
+	mi := &file_api_agentpb_agent_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2858,7 +3846,7 @@ func (x *SwitchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SwitchResponse.ProtoReflect.Descriptor instead.
 func (*SwitchResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{47}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{65}
 }
 
 type SplitKeyRequest struct {
@@ -2871,7 +3859,7 @@ type SplitKeyRequest struct {
 
 func (x *SplitKeyRequest) Reset() {
 	*x = SplitKeyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[48]
+	mi := &file_api_agentpb_agent_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2883,7 +3871,7 @@ func (x *SplitKeyRequest) String() string {
 func (*SplitKeyRequest) ProtoMessage() {}
 
 func (x *SplitKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[48]
+	mi := &file_api_agentpb_agent_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2896,7 +3884,7 @@ func (x *SplitKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitKeyRequest.ProtoReflect.Descriptor instead.
 func (*SplitKeyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{48}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *SplitKeyRequest) GetShard() uint32 {
@@ -2922,7 +3910,7 @@ type SplitKeyResponse struct {
 
 func (x *SplitKeyResponse) Reset() {
 	*x = SplitKeyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[49]
+	mi := &file_api_agentpb_agent_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2934,7 +3922,7 @@ func (x *SplitKeyResponse) String() string {
 func (*SplitKeyResponse) ProtoMessage() {}
 
 func (x *SplitKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[49]
+	mi := &file_api_agentpb_agent_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2947,7 +3935,7 @@ func (x *SplitKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitKeyResponse.ProtoReflect.Descriptor instead.
 func (*SplitKeyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{49}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *SplitKeyResponse) GetKey() []byte {
@@ -2966,7 +3954,7 @@ type PrepareCutRequest struct {
 
 func (x *PrepareCutRequest) Reset() {
 	*x = PrepareCutRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[50]
+	mi := &file_api_agentpb_agent_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2978,7 +3966,7 @@ func (x *PrepareCutRequest) String() string {
 func (*PrepareCutRequest) ProtoMessage() {}
 
 func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[50]
+	mi := &file_api_agentpb_agent_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2991,7 +3979,7 @@ func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutRequest.ProtoReflect.Descriptor instead.
 func (*PrepareCutRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{50}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *PrepareCutRequest) GetCut() *metapb.ShardCut {
@@ -3009,7 +3997,7 @@ type PrepareCutResponse struct {
 
 func (x *PrepareCutResponse) Reset() {
 	*x = PrepareCutResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[51]
+	mi := &file_api_agentpb_agent_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3021,7 +4009,7 @@ func (x *PrepareCutResponse) String() string {
 func (*PrepareCutResponse) ProtoMessage() {}
 
 func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[51]
+	mi := &file_api_agentpb_agent_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3034,7 +4022,7 @@ func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutResponse.ProtoReflect.Descriptor instead.
 func (*PrepareCutResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{51}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{69}
 }
 
 type CutRequest struct {
@@ -3046,7 +4034,7 @@ type CutRequest struct {
 
 func (x *CutRequest) Reset() {
 	*x = CutRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[52]
+	mi := &file_api_agentpb_agent_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3058,7 +4046,7 @@ func (x *CutRequest) String() string {
 func (*CutRequest) ProtoMessage() {}
 
 func (x *CutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[52]
+	mi := &file_api_agentpb_agent_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3071,7 +4059,7 @@ func (x *CutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CutRequest.ProtoReflect.Descriptor instead.
 func (*CutRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{52}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *CutRequest) GetCut() *metapb.ShardCut {
@@ -3089,7 +4077,7 @@ type CutResponse struct {
 
 func (x *CutResponse) Reset() {
 	*x = CutResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[53]
+	mi := &file_api_agentpb_agent_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3101,7 +4089,7 @@ func (x *CutResponse) String() string {
 func (*CutResponse) ProtoMessage() {}
 
 func (x *CutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[53]
+	mi := &file_api_agentpb_agent_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3114,7 +4102,7 @@ func (x *CutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CutResponse.ProtoReflect.Descriptor instead.
 func (*CutResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{53}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{71}
 }
 
 type AdvanceStampsRequest struct {
@@ -3125,7 +4113,7 @@ type AdvanceStampsRequest struct {
 
 func (x *AdvanceStampsRequest) Reset() {
 	*x = AdvanceStampsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[54]
+	mi := &file_api_agentpb_agent_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3137,7 +4125,7 @@ func (x *AdvanceStampsRequest) String() string {
 func (*AdvanceStampsRequest) ProtoMessage() {}
 
 func (x *AdvanceStampsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[54]
+	mi := &file_api_agentpb_agent_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3150,7 +4138,7 @@ func (x *AdvanceStampsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStampsRequest.ProtoReflect.Descriptor instead.
 func (*AdvanceStampsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{54}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{72}
 }
 
 type AdvanceStampsResponse struct {
@@ -3162,7 +4150,7 @@ type AdvanceStampsResponse struct {
 
 func (x *AdvanceStampsResponse) Reset() {
 	*x = AdvanceStampsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[55]
+	mi := &file_api_agentpb_agent_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3174,7 +4162,7 @@ func (x *AdvanceStampsResponse) String() string {
 func (*AdvanceStampsResponse) ProtoMessage() {}
 
 func (x *AdvanceStampsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[55]
+	mi := &file_api_agentpb_agent_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3187,7 +4175,7 @@ func (x *AdvanceStampsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStampsResponse.ProtoReflect.Descriptor instead.
 func (*AdvanceStampsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{55}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *AdvanceStampsResponse) GetStamps() map[uint32]uint64 {
@@ -3207,7 +4195,7 @@ type SetAsideRequest struct {
 
 func (x *SetAsideRequest) Reset() {
 	*x = SetAsideRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[56]
+	mi := &file_api_agentpb_agent_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3219,7 +4207,7 @@ func (x *SetAsideRequest) String() string {
 func (*SetAsideRequest) ProtoMessage() {}
 
 func (x *SetAsideRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[56]
+	mi := &file_api_agentpb_agent_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3232,7 +4220,7 @@ func (x *SetAsideRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideRequest.ProtoReflect.Descriptor instead.
 func (*SetAsideRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{56}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *SetAsideRequest) GetShard() uint32 {
@@ -3257,7 +4245,7 @@ type SetAsideResponse struct {
 
 func (x *SetAsideResponse) Reset() {
 	*x = SetAsideResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[57]
+	mi := &file_api_agentpb_agent_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3269,7 +4257,7 @@ func (x *SetAsideResponse) String() string {
 func (*SetAsideResponse) ProtoMessage() {}
 
 func (x *SetAsideResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[57]
+	mi := &file_api_agentpb_agent_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3282,7 +4270,7 @@ func (x *SetAsideResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideResponse.ProtoReflect.Descriptor instead.
 func (*SetAsideResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{57}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{75}
 }
 
 type ListKeptRequest struct {
@@ -3293,7 +4281,7 @@ type ListKeptRequest struct {
 
 func (x *ListKeptRequest) Reset() {
 	*x = ListKeptRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[58]
+	mi := &file_api_agentpb_agent_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3305,7 +4293,7 @@ func (x *ListKeptRequest) String() string {
 func (*ListKeptRequest) ProtoMessage() {}
 
 func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[58]
+	mi := &file_api_agentpb_agent_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3318,7 +4306,7 @@ func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptRequest.ProtoReflect.Descriptor instead.
 func (*ListKeptRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{58}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{76}
 }
 
 type ListKeptResponse struct {
@@ -3330,7 +4318,7 @@ type ListKeptResponse struct {
 
 func (x *ListKeptResponse) Reset() {
 	*x = ListKeptResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[59]
+	mi := &file_api_agentpb_agent_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3342,7 +4330,7 @@ func (x *ListKeptResponse) String() string {
 func (*ListKeptResponse) ProtoMessage() {}
 
 func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[59]
+	mi := &file_api_agentpb_agent_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3355,7 +4343,7 @@ func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptResponse.ProtoReflect.Descriptor instead.
 func (*ListKeptResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{59}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ListKeptResponse) GetKept() []*metapb.KeptData {
@@ -3374,7 +4362,7 @@ type DeleteKeptRequest struct {
 
 func (x *DeleteKeptRequest) Reset() {
 	*x = DeleteKeptRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[60]
+	mi := &file_api_agentpb_agent_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3386,7 +4374,7 @@ func (x *DeleteKeptRequest) String() string {
 func (*DeleteKeptRequest) ProtoMessage() {}
 
 func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[60]
+	mi := &file_api_agentpb_agent_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3399,7 +4387,7 @@ func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptRequest.ProtoReflect.Descriptor instead.
 func (*DeleteKeptRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{60}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *DeleteKeptRequest) GetName() string {
@@ -3417,7 +4405,7 @@ type DeleteKeptResponse struct {
 
 func (x *DeleteKeptResponse) Reset() {
 	*x = DeleteKeptResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[61]
+	mi := &file_api_agentpb_agent_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3429,7 +4417,7 @@ func (x *DeleteKeptResponse) String() string {
 func (*DeleteKeptResponse) ProtoMessage() {}
 
 func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[61]
+	mi := &file_api_agentpb_agent_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3442,7 +4430,7 @@ func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptResponse.ProtoReflect.Descriptor instead.
 func (*DeleteKeptResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{61}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{79}
 }
 
 type SalvageRequest struct {
@@ -3455,7 +4443,7 @@ type SalvageRequest struct {
 
 func (x *SalvageRequest) Reset() {
 	*x = SalvageRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[62]
+	mi := &file_api_agentpb_agent_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3467,7 +4455,7 @@ func (x *SalvageRequest) String() string {
 func (*SalvageRequest) ProtoMessage() {}
 
 func (x *SalvageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[62]
+	mi := &file_api_agentpb_agent_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3480,7 +4468,7 @@ func (x *SalvageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SalvageRequest.ProtoReflect.Descriptor instead.
 func (*SalvageRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{62}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *SalvageRequest) GetTo() *metapb.ShardPart {
@@ -3508,7 +4496,7 @@ type KeptSpan struct {
 
 func (x *KeptSpan) Reset() {
 	*x = KeptSpan{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[63]
+	mi := &file_api_agentpb_agent_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3520,7 +4508,7 @@ func (x *KeptSpan) String() string {
 func (*KeptSpan) ProtoMessage() {}
 
 func (x *KeptSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[63]
+	mi := &file_api_agentpb_agent_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3533,7 +4521,7 @@ func (x *KeptSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptSpan.ProtoReflect.Descriptor instead.
 func (*KeptSpan) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{63}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *KeptSpan) GetName() string {
@@ -3565,7 +4553,7 @@ type SalvageResponse struct {
 
 func (x *SalvageResponse) Reset() {
 	*x = SalvageResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[64]
+	mi := &file_api_agentpb_agent_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3577,7 +4565,7 @@ func (x *SalvageResponse) String() string {
 func (*SalvageResponse) ProtoMessage() {}
 
 func (x *SalvageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[64]
+	mi := &file_api_agentpb_agent_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3590,7 +4578,7 @@ func (x *SalvageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SalvageResponse.ProtoReflect.Descriptor instead.
 func (*SalvageResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{64}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{82}
 }
 
 type Config struct {
@@ -3605,7 +4593,7 @@ type Config struct {
 
 func (x *Config) Reset() {
 	*x = Config{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[65]
+	mi := &file_api_agentpb_agent_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3617,7 +4605,7 @@ func (x *Config) String() string {
 func (*Config) ProtoMessage() {}
 
 func (x *Config) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[65]
+	mi := &file_api_agentpb_agent_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3630,7 +4618,7 @@ func (x *Config) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Config.ProtoReflect.Descriptor instead.
 func (*Config) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{65}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *Config) GetVersion() uint64 {
@@ -3670,7 +4658,7 @@ type ConfigureRequest struct {
 
 func (x *ConfigureRequest) Reset() {
 	*x = ConfigureRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[66]
+	mi := &file_api_agentpb_agent_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3682,7 +4670,7 @@ func (x *ConfigureRequest) String() string {
 func (*ConfigureRequest) ProtoMessage() {}
 
 func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[66]
+	mi := &file_api_agentpb_agent_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3695,7 +4683,7 @@ func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureRequest.ProtoReflect.Descriptor instead.
 func (*ConfigureRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{66}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ConfigureRequest) GetConfig() *Config {
@@ -3713,7 +4701,7 @@ type ConfigureResponse struct {
 
 func (x *ConfigureResponse) Reset() {
 	*x = ConfigureResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[67]
+	mi := &file_api_agentpb_agent_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3725,7 +4713,7 @@ func (x *ConfigureResponse) String() string {
 func (*ConfigureResponse) ProtoMessage() {}
 
 func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[67]
+	mi := &file_api_agentpb_agent_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3738,7 +4726,7 @@ func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureResponse.ProtoReflect.Descriptor instead.
 func (*ConfigureResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{67}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{85}
 }
 
 type VerifyRequest struct {
@@ -3750,7 +4738,7 @@ type VerifyRequest struct {
 
 func (x *VerifyRequest) Reset() {
 	*x = VerifyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[68]
+	mi := &file_api_agentpb_agent_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3762,7 +4750,7 @@ func (x *VerifyRequest) String() string {
 func (*VerifyRequest) ProtoMessage() {}
 
 func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[68]
+	mi := &file_api_agentpb_agent_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3775,7 +4763,7 @@ func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
 func (*VerifyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{68}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *VerifyRequest) GetConfig() *Config {
@@ -3799,7 +4787,7 @@ type VerifyResponse struct {
 
 func (x *VerifyResponse) Reset() {
 	*x = VerifyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[69]
+	mi := &file_api_agentpb_agent_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3811,7 +4799,7 @@ func (x *VerifyResponse) String() string {
 func (*VerifyResponse) ProtoMessage() {}
 
 func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[69]
+	mi := &file_api_agentpb_agent_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3824,7 +4812,7 @@ func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
 func (*VerifyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{69}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *VerifyResponse) GetDifferences() map[string]string {
@@ -3881,7 +4869,7 @@ type SetCredentialsRequest struct {
 
 func (x *SetCredentialsRequest) Reset() {
 	*x = SetCredentialsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[70]
+	mi := &file_api_agentpb_agent_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3893,7 +4881,7 @@ func (x *SetCredentialsRequest) String() string {
 func (*SetCredentialsRequest) ProtoMessage() {}
 
 func (x *SetCredentialsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[70]
+	mi := &file_api_agentpb_agent_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3906,7 +4894,7 @@ func (x *SetCredentialsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetCredentialsRequest.ProtoReflect.Descriptor instead.
 func (*SetCredentialsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{70}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *SetCredentialsRequest) GetChain() []byte {
@@ -3945,7 +4933,7 @@ type SetCredentialsResponse struct {
 
 func (x *SetCredentialsResponse) Reset() {
 	*x = SetCredentialsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[71]
+	mi := &file_api_agentpb_agent_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3957,7 +4945,7 @@ func (x *SetCredentialsResponse) String() string {
 func (*SetCredentialsResponse) ProtoMessage() {}
 
 func (x *SetCredentialsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[71]
+	mi := &file_api_agentpb_agent_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3970,7 +4958,7 @@ func (x *SetCredentialsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetCredentialsResponse.ProtoReflect.Descriptor instead.
 func (*SetCredentialsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{71}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{89}
 }
 
 type Objects struct {
@@ -3985,7 +4973,7 @@ type Objects struct {
 
 func (x *Objects) Reset() {
 	*x = Objects{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[72]
+	mi := &file_api_agentpb_agent_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3997,7 +4985,7 @@ func (x *Objects) String() string {
 func (*Objects) ProtoMessage() {}
 
 func (x *Objects) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[72]
+	mi := &file_api_agentpb_agent_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4010,7 +4998,7 @@ func (x *Objects) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Objects.ProtoReflect.Descriptor instead.
 func (*Objects) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{72}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *Objects) GetSpec() []byte {
@@ -4053,7 +5041,7 @@ type ReviewRequest struct {
 
 func (x *ReviewRequest) Reset() {
 	*x = ReviewRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[73]
+	mi := &file_api_agentpb_agent_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4065,7 +5053,7 @@ func (x *ReviewRequest) String() string {
 func (*ReviewRequest) ProtoMessage() {}
 
 func (x *ReviewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[73]
+	mi := &file_api_agentpb_agent_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4078,7 +5066,7 @@ func (x *ReviewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReviewRequest.ProtoReflect.Descriptor instead.
 func (*ReviewRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{73}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *ReviewRequest) GetSettings() []byte {
@@ -4118,7 +5106,7 @@ type ReviewResponse struct {
 
 func (x *ReviewResponse) Reset() {
 	*x = ReviewResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[74]
+	mi := &file_api_agentpb_agent_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4130,7 +5118,7 @@ func (x *ReviewResponse) String() string {
 func (*ReviewResponse) ProtoMessage() {}
 
 func (x *ReviewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[74]
+	mi := &file_api_agentpb_agent_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4143,7 +5131,7 @@ func (x *ReviewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReviewResponse.ProtoReflect.Descriptor instead.
 func (*ReviewResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{74}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *ReviewResponse) GetReview() *metapb.Review {
@@ -4163,7 +5151,7 @@ type DeclareRequest struct {
 
 func (x *DeclareRequest) Reset() {
 	*x = DeclareRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[75]
+	mi := &file_api_agentpb_agent_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4175,7 +5163,7 @@ func (x *DeclareRequest) String() string {
 func (*DeclareRequest) ProtoMessage() {}
 
 func (x *DeclareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[75]
+	mi := &file_api_agentpb_agent_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4188,7 +5176,7 @@ func (x *DeclareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareRequest.ProtoReflect.Descriptor instead.
 func (*DeclareRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{75}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *DeclareRequest) GetShard() uint32 {
@@ -4214,7 +5202,7 @@ type DeclareResponse struct {
 
 func (x *DeclareResponse) Reset() {
 	*x = DeclareResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[76]
+	mi := &file_api_agentpb_agent_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4226,7 +5214,7 @@ func (x *DeclareResponse) String() string {
 func (*DeclareResponse) ProtoMessage() {}
 
 func (x *DeclareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[76]
+	mi := &file_api_agentpb_agent_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4239,7 +5227,7 @@ func (x *DeclareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareResponse.ProtoReflect.Descriptor instead.
 func (*DeclareResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{76}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *DeclareResponse) GetResult() *metapb.Declared {
@@ -4258,7 +5246,7 @@ type DrillRequest struct {
 
 func (x *DrillRequest) Reset() {
 	*x = DrillRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[77]
+	mi := &file_api_agentpb_agent_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4270,7 +5258,7 @@ func (x *DrillRequest) String() string {
 func (*DrillRequest) ProtoMessage() {}
 
 func (x *DrillRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[77]
+	mi := &file_api_agentpb_agent_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4283,7 +5271,7 @@ func (x *DrillRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrillRequest.ProtoReflect.Descriptor instead.
 func (*DrillRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{77}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *DrillRequest) GetCall() *metapb.DrillCall {
@@ -4302,7 +5290,7 @@ type DrillResponse struct {
 
 func (x *DrillResponse) Reset() {
 	*x = DrillResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[78]
+	mi := &file_api_agentpb_agent_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4314,7 +5302,7 @@ func (x *DrillResponse) String() string {
 func (*DrillResponse) ProtoMessage() {}
 
 func (x *DrillResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[78]
+	mi := &file_api_agentpb_agent_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4327,7 +5315,7 @@ func (x *DrillResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrillResponse.ProtoReflect.Descriptor instead.
 func (*DrillResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{78}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *DrillResponse) GetAnswer() *metapb.DrillAnswer {
@@ -4355,14 +5343,14 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x03now\x18\x01 \x01(\x04R\x03now\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12\x1a\n" +
 	"\bfeatures\x18\x03 \x03(\tR\bfeatures\x12=\n" +
-	"\vdescription\x18\x04 \x01(\v2\x1b.cairn.agent.v1.DescriptionR\vdescription\"\xe4\x01\n" +
+	"\vdescription\x18\x04 \x01(\v2\x1b.cairn.agent.v1.DescriptionR\vdescription\"\xec\x01\n" +
 	"\vDescription\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12,\n" +
-	"\x04acks\x18\x02 \x03(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x12#\n" +
-	"\rself_electing\x18\x03 \x01(\bR\fselfElecting\x12%\n" +
+	"\x04acks\x18\x02 \x03(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x12%\n" +
 	"\x0efailover_after\x18\x04 \x01(\x04R\rfailoverAfter\x12\x14\n" +
 	"\x05title\x18\x05 \x01(\tR\x05title\x121\n" +
-	"\x05terms\x18\x06 \x01(\v2\x1b.cairn.meta.v1.StorageTermsR\x05terms\"\xce\x01\n" +
+	"\x05terms\x18\x06 \x01(\v2\x1b.cairn.meta.v1.StorageTermsR\x05terms\x12%\n" +
+	"\x0esingle_learner\x18\a \x01(\bR\rsingleLearnerJ\x04\b\x03\x10\x04\"\xce\x01\n" +
 	"\vLendRequest\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05until\x18\x02 \x01(\x04R\x05until\x12/\n" +
@@ -4448,7 +5436,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xac\a\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\x8c\a\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -4458,10 +5446,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\brequests\x18\x05 \x01(\x04R\brequests\x12\x1f\n" +
 	"\vcopy_micros\x18\x06 \x01(\x03R\n" +
 	"copyMicros\x12\x1b\n" +
-	"\tset_aside\x18\b \x01(\tR\bsetAside\x12\x16\n" +
-	"\x06leader\x18\t \x01(\x04R\x06leader\x12\x12\n" +
-	"\x04term\x18\n" +
-	" \x01(\x04R\x04term\x12)\n" +
+	"\tset_aside\x18\b \x01(\tR\bsetAside\x12)\n" +
 	"\x10upstream_running\x18\x0e \x01(\bR\x0fupstreamRunning\x12,\n" +
 	"\x12upstream_shut_down\x18\x0f \x01(\bR\x10upstreamShutDown\x125\n" +
 	"\aarchive\x18\x14 \x01(\v2\x1b.cairn.meta.v1.ShardArchiveR\aarchive\x12\x1e\n" +
@@ -4487,14 +5472,84 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
 	"NeedsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01J\x04\b\a\x10\bJ\x04\b\v\x10\fJ\x04\b\f\x10\rJ\x04\b\r\x10\x0eJ\x04\b\x15\x10\x16J\x04\b\x19\x10\x1aJ\x04\b\x1a\x10\x1b\"\xa3\x01\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01J\x04\b\a\x10\bJ\x04\b\t\x10\n" +
+	"J\x04\b\n" +
+	"\x10\vJ\x04\b\v\x10\fJ\x04\b\f\x10\rJ\x04\b\r\x10\x0eJ\x04\b\x15\x10\x16J\x04\b\x19\x10\x1aJ\x04\b\x1a\x10\x1b\"\xa3\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +
 	"\n" +
 	"bytes_left\x18\x03 \x01(\x03R\tbytesLeft\x12'\n" +
 	"\x0fbytes_unapplied\x18\x04 \x01(\x03R\x0ebytesUnapplied\x12\x18\n" +
-	"\astalled\x18\x05 \x01(\bR\astalled\"\x0f\n" +
+	"\astalled\x18\x05 \x01(\bR\astalled\"R\n" +
+	"\bIdentity\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x18\n" +
+	"\acluster\x18\x02 \x01(\x04R\acluster\x12\x16\n" +
+	"\x06member\x18\x03 \x01(\x04R\x06member\":\n" +
+	"\x04Peer\x12\x16\n" +
+	"\x06member\x18\x01 \x01(\x04R\x06member\x12\x1a\n" +
+	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\xd3\x01\n" +
+	"\x12StartMemberRequest\x124\n" +
+	"\bidentity\x18\x01 \x01(\v2\x18.cairn.agent.v1.IdentityR\bidentity\x12-\n" +
+	"\x04mode\x18\x02 \x01(\x0e2\x19.cairn.agent.v1.StartModeR\x04mode\x12,\n" +
+	"\x06voters\x18\x03 \x03(\v2\x14.cairn.agent.v1.PeerR\x06voters\x12*\n" +
+	"\x05peers\x18\x04 \x03(\v2\x14.cairn.agent.v1.PeerR\x05peers\"\x15\n" +
+	"\x13StartMemberResponse\"S\n" +
+	"\x11AddLearnerRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
+	"\x04peer\x18\x02 \x01(\v2\x14.cairn.agent.v1.PeerR\x04peer\"\x14\n" +
+	"\x12AddLearnerResponse\"W\n" +
+	"\x15PromoteLearnerRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
+	"\x04peer\x18\x02 \x01(\v2\x14.cairn.agent.v1.PeerR\x04peer\"\x18\n" +
+	"\x16PromoteLearnerResponse\"C\n" +
+	"\x13RemoveMemberRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
+	"\x06member\x18\x02 \x01(\x04R\x06member\"\x16\n" +
+	"\x14RemoveMemberResponse\"W\n" +
+	"\x19TransferLeadershipRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12$\n" +
+	"\x02to\x18\x02 \x01(\v2\x14.cairn.agent.v1.PeerR\x02to\"\x1c\n" +
+	"\x1aTransferLeadershipResponse\"+\n" +
+	"\x13DeleteMemberRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\"\x16\n" +
+	"\x14DeleteMemberResponse\",\n" +
+	"\x12ListMembersRequest\x12\x16\n" +
+	"\x06shards\x18\x01 \x03(\rR\x06shards\"M\n" +
+	"\x13ListMembersResponse\x126\n" +
+	"\amembers\x18\x01 \x03(\v2\x1c.cairn.agent.v1.MemberStatusR\amembers\"\xd7\x04\n" +
+	"\fMemberStatus\x124\n" +
+	"\bidentity\x18\x01 \x01(\v2\x18.cairn.agent.v1.IdentityR\bidentity\x12\x16\n" +
+	"\x06leader\x18\x02 \x01(\x04R\x06leader\x12\x12\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x1d\n" +
+	"\n" +
+	"last_index\x18\x04 \x01(\x04R\tlastIndex\x12\x1b\n" +
+	"\tlast_term\x18\x05 \x01(\x04R\blastTerm\x128\n" +
+	"\amembers\x18\x06 \x03(\v2\x1e.cairn.agent.v1.MemberProgressR\amembers\x12\x14\n" +
+	"\x05bytes\x18\a \x01(\x03R\x05bytes\x12\x12\n" +
+	"\x04lost\x18\b \x01(\bR\x04lost\x128\n" +
+	"\n" +
+	"conditions\x18\t \x03(\v2\x18.cairn.meta.v1.ConditionR\n" +
+	"conditions\x12\x1a\n" +
+	"\brequests\x18\n" +
+	" \x01(\x04R\brequests\x12\x1f\n" +
+	"\vcopy_micros\x18\v \x01(\x03R\n" +
+	"copyMicros\x12=\n" +
+	"\x05needs\x18\f \x03(\v2'.cairn.agent.v1.MemberStatus.NeedsEntryR\x05needs\x125\n" +
+	"\aarchive\x18\r \x01(\v2\x1b.cairn.meta.v1.ShardArchiveR\aarchive\x12\x1e\n" +
+	"\n" +
+	"connection\x18\x0e \x01(\tR\n" +
+	"connection\x1a8\n" +
+	"\n" +
+	"NeedsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"z\n" +
+	"\x0eMemberProgress\x12\x16\n" +
+	"\x06member\x18\x01 \x01(\x04R\x06member\x12\x14\n" +
+	"\x05voter\x18\x02 \x01(\bR\x05voter\x12\x1b\n" +
+	"\tcaught_up\x18\x03 \x01(\bR\bcaughtUp\x12\x1d\n" +
+	"\n" +
+	"bytes_left\x18\x04 \x01(\x03R\tbytesLeft\"\x0f\n" +
 	"\rVitalsRequest\"F\n" +
 	"\x0eVitalsResponse\x124\n" +
 	"\x06vitals\x18\x01 \x01(\v2\x1c.cairn.meta.v1.StorageVitalsR\x06vitals\"$\n" +
@@ -4647,7 +5702,11 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\fDrillRequest\x12,\n" +
 	"\x04call\x18\x01 \x01(\v2\x18.cairn.meta.v1.DrillCallR\x04call\"C\n" +
 	"\rDrillResponse\x122\n" +
-	"\x06answer\x18\x01 \x01(\v2\x1a.cairn.meta.v1.DrillAnswerR\x06answer2\xbc\x14\n" +
+	"\x06answer\x18\x01 \x01(\v2\x1a.cairn.meta.v1.DrillAnswerR\x06answer*Y\n" +
+	"\tStartMode\x12\x1a\n" +
+	"\x16START_MODE_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14START_MODE_BOOTSTRAP\x10\x01\x12\x16\n" +
+	"\x12START_MODE_RECOVER\x10\x022\xc5\x19\n" +
 	"\x05Agent\x12G\n" +
 	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12A\n" +
 	"\x04Lend\x12\x1b.cairn.agent.v1.LendRequest\x1a\x1c.cairn.agent.v1.LendResponse\x12D\n" +
@@ -4657,7 +5716,15 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\aConfirm\x12\x1e.cairn.agent.v1.ConfirmRequest\x1a\x1f.cairn.agent.v1.ConfirmResponse\x12D\n" +
 	"\x05Yield\x12\x1c.cairn.agent.v1.YieldRequest\x1a\x1d.cairn.agent.v1.YieldResponse\x12A\n" +
 	"\x04Drop\x12\x1b.cairn.agent.v1.DropRequest\x1a\x1c.cairn.agent.v1.DropResponse\x12G\n" +
-	"\x06Status\x12\x1d.cairn.agent.v1.StatusRequest\x1a\x1e.cairn.agent.v1.StatusResponse\x12F\n" +
+	"\x06Status\x12\x1d.cairn.agent.v1.StatusRequest\x1a\x1e.cairn.agent.v1.StatusResponse\x12V\n" +
+	"\vStartMember\x12\".cairn.agent.v1.StartMemberRequest\x1a#.cairn.agent.v1.StartMemberResponse\x12S\n" +
+	"\n" +
+	"AddLearner\x12!.cairn.agent.v1.AddLearnerRequest\x1a\".cairn.agent.v1.AddLearnerResponse\x12_\n" +
+	"\x0ePromoteLearner\x12%.cairn.agent.v1.PromoteLearnerRequest\x1a&.cairn.agent.v1.PromoteLearnerResponse\x12Y\n" +
+	"\fRemoveMember\x12#.cairn.agent.v1.RemoveMemberRequest\x1a$.cairn.agent.v1.RemoveMemberResponse\x12k\n" +
+	"\x12TransferLeadership\x12).cairn.agent.v1.TransferLeadershipRequest\x1a*.cairn.agent.v1.TransferLeadershipResponse\x12Y\n" +
+	"\fDeleteMember\x12#.cairn.agent.v1.DeleteMemberRequest\x1a$.cairn.agent.v1.DeleteMemberResponse\x12V\n" +
+	"\vListMembers\x12\".cairn.agent.v1.ListMembersRequest\x1a#.cairn.agent.v1.ListMembersResponse\x12F\n" +
 	"\x05Watch\x12\x1c.cairn.agent.v1.WatchRequest\x1a\x1d.cairn.agent.v1.WatchResponse0\x01\x12G\n" +
 	"\x06Vitals\x12\x1d.cairn.agent.v1.VitalsRequest\x1a\x1e.cairn.agent.v1.VitalsResponse\x12D\n" +
 	"\x05Check\x12\x1c.cairn.agent.v1.CheckRequest\x1a\x1d.cairn.agent.v1.CheckResponse\x12Y\n" +
@@ -4698,237 +5765,285 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 86)
+var file_api_agentpb_agent_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 105)
 var file_api_agentpb_agent_proto_goTypes = []any{
-	(*AttachRequest)(nil),              // 0: cairn.agent.v1.AttachRequest
-	(*AttachResponse)(nil),             // 1: cairn.agent.v1.AttachResponse
-	(*Description)(nil),                // 2: cairn.agent.v1.Description
-	(*LendRequest)(nil),                // 3: cairn.agent.v1.LendRequest
-	(*Right)(nil),                      // 4: cairn.agent.v1.Right
-	(*LendResponse)(nil),               // 5: cairn.agent.v1.LendResponse
-	(*Load)(nil),                       // 6: cairn.agent.v1.Load
-	(*Member)(nil),                     // 7: cairn.agent.v1.Member
-	(*Copy)(nil),                       // 8: cairn.agent.v1.Copy
-	(*Held)(nil),                       // 9: cairn.agent.v1.Held
-	(*FenceRequest)(nil),               // 10: cairn.agent.v1.FenceRequest
-	(*FenceResponse)(nil),              // 11: cairn.agent.v1.FenceResponse
-	(*FollowRequest)(nil),              // 12: cairn.agent.v1.FollowRequest
-	(*FollowResponse)(nil),             // 13: cairn.agent.v1.FollowResponse
-	(*LeadRequest)(nil),                // 14: cairn.agent.v1.LeadRequest
-	(*LeadResponse)(nil),               // 15: cairn.agent.v1.LeadResponse
-	(*ConfirmRequest)(nil),             // 16: cairn.agent.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),            // 17: cairn.agent.v1.ConfirmResponse
-	(*YieldRequest)(nil),               // 18: cairn.agent.v1.YieldRequest
-	(*YieldResponse)(nil),              // 19: cairn.agent.v1.YieldResponse
-	(*DropRequest)(nil),                // 20: cairn.agent.v1.DropRequest
-	(*DropResponse)(nil),               // 21: cairn.agent.v1.DropResponse
-	(*StatusRequest)(nil),              // 22: cairn.agent.v1.StatusRequest
-	(*StatusResponse)(nil),             // 23: cairn.agent.v1.StatusResponse
-	(*CopyStatus)(nil),                 // 24: cairn.agent.v1.CopyStatus
-	(*Follower)(nil),                   // 25: cairn.agent.v1.Follower
-	(*VitalsRequest)(nil),              // 26: cairn.agent.v1.VitalsRequest
-	(*VitalsResponse)(nil),             // 27: cairn.agent.v1.VitalsResponse
-	(*CheckRequest)(nil),               // 28: cairn.agent.v1.CheckRequest
-	(*CheckResponse)(nil),              // 29: cairn.agent.v1.CheckResponse
-	(*WatchRequest)(nil),               // 30: cairn.agent.v1.WatchRequest
-	(*WatchResponse)(nil),              // 31: cairn.agent.v1.WatchResponse
-	(*LimitCopyingRequest)(nil),        // 32: cairn.agent.v1.LimitCopyingRequest
-	(*LimitCopyingResponse)(nil),       // 33: cairn.agent.v1.LimitCopyingResponse
-	(*PrepareYieldRequest)(nil),        // 34: cairn.agent.v1.PrepareYieldRequest
-	(*PrepareYieldResponse)(nil),       // 35: cairn.agent.v1.PrepareYieldResponse
-	(*SetPausedRequest)(nil),           // 36: cairn.agent.v1.SetPausedRequest
-	(*SetPausedResponse)(nil),          // 37: cairn.agent.v1.SetPausedResponse
-	(*BackUpRequest)(nil),              // 38: cairn.agent.v1.BackUpRequest
-	(*BackUpResponse)(nil),             // 39: cairn.agent.v1.BackUpResponse
-	(*ListBackupsRequest)(nil),         // 40: cairn.agent.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),        // 41: cairn.agent.v1.ListBackupsResponse
-	(*ReplaceRequest)(nil),             // 42: cairn.agent.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),            // 43: cairn.agent.v1.ReplaceResponse
-	(*DiscardRequest)(nil),             // 44: cairn.agent.v1.DiscardRequest
-	(*DiscardResponse)(nil),            // 45: cairn.agent.v1.DiscardResponse
-	(*SwitchRequest)(nil),              // 46: cairn.agent.v1.SwitchRequest
-	(*SwitchResponse)(nil),             // 47: cairn.agent.v1.SwitchResponse
-	(*SplitKeyRequest)(nil),            // 48: cairn.agent.v1.SplitKeyRequest
-	(*SplitKeyResponse)(nil),           // 49: cairn.agent.v1.SplitKeyResponse
-	(*PrepareCutRequest)(nil),          // 50: cairn.agent.v1.PrepareCutRequest
-	(*PrepareCutResponse)(nil),         // 51: cairn.agent.v1.PrepareCutResponse
-	(*CutRequest)(nil),                 // 52: cairn.agent.v1.CutRequest
-	(*CutResponse)(nil),                // 53: cairn.agent.v1.CutResponse
-	(*AdvanceStampsRequest)(nil),       // 54: cairn.agent.v1.AdvanceStampsRequest
-	(*AdvanceStampsResponse)(nil),      // 55: cairn.agent.v1.AdvanceStampsResponse
-	(*SetAsideRequest)(nil),            // 56: cairn.agent.v1.SetAsideRequest
-	(*SetAsideResponse)(nil),           // 57: cairn.agent.v1.SetAsideResponse
-	(*ListKeptRequest)(nil),            // 58: cairn.agent.v1.ListKeptRequest
-	(*ListKeptResponse)(nil),           // 59: cairn.agent.v1.ListKeptResponse
-	(*DeleteKeptRequest)(nil),          // 60: cairn.agent.v1.DeleteKeptRequest
-	(*DeleteKeptResponse)(nil),         // 61: cairn.agent.v1.DeleteKeptResponse
-	(*SalvageRequest)(nil),             // 62: cairn.agent.v1.SalvageRequest
-	(*KeptSpan)(nil),                   // 63: cairn.agent.v1.KeptSpan
-	(*SalvageResponse)(nil),            // 64: cairn.agent.v1.SalvageResponse
-	(*Config)(nil),                     // 65: cairn.agent.v1.Config
-	(*ConfigureRequest)(nil),           // 66: cairn.agent.v1.ConfigureRequest
-	(*ConfigureResponse)(nil),          // 67: cairn.agent.v1.ConfigureResponse
-	(*VerifyRequest)(nil),              // 68: cairn.agent.v1.VerifyRequest
-	(*VerifyResponse)(nil),             // 69: cairn.agent.v1.VerifyResponse
-	(*SetCredentialsRequest)(nil),      // 70: cairn.agent.v1.SetCredentialsRequest
-	(*SetCredentialsResponse)(nil),     // 71: cairn.agent.v1.SetCredentialsResponse
-	(*Objects)(nil),                    // 72: cairn.agent.v1.Objects
-	(*ReviewRequest)(nil),              // 73: cairn.agent.v1.ReviewRequest
-	(*ReviewResponse)(nil),             // 74: cairn.agent.v1.ReviewResponse
-	(*DeclareRequest)(nil),             // 75: cairn.agent.v1.DeclareRequest
-	(*DeclareResponse)(nil),            // 76: cairn.agent.v1.DeclareResponse
-	(*DrillRequest)(nil),               // 77: cairn.agent.v1.DrillRequest
-	(*DrillResponse)(nil),              // 78: cairn.agent.v1.DrillResponse
-	nil,                                // 79: cairn.agent.v1.CopyStatus.NeedsEntry
-	nil,                                // 80: cairn.agent.v1.ReplaceRequest.OptionsEntry
-	nil,                                // 81: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	nil,                                // 82: cairn.agent.v1.VerifyResponse.DifferencesEntry
-	nil,                                // 83: cairn.agent.v1.VerifyResponse.ComputedEntry
-	nil,                                // 84: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	nil,                                // 85: cairn.agent.v1.Objects.SecretsEntry
-	(metapb.ShardAcks)(0),              // 86: cairn.meta.v1.ShardAcks
-	(*metapb.StorageTerms)(nil),        // 87: cairn.meta.v1.StorageTerms
-	(metapb.ShardPartition)(0),         // 88: cairn.meta.v1.ShardPartition
-	(*metapb.ShardPosition)(nil),       // 89: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),        // 90: cairn.meta.v1.ShardArchive
-	(*metapb.ShardGuarantees)(nil),     // 91: cairn.meta.v1.ShardGuarantees
-	(*metapb.Condition)(nil),           // 92: cairn.meta.v1.Condition
-	(*metapb.StorageVitals)(nil),       // 93: cairn.meta.v1.StorageVitals
-	(*metapb.ShardBackup)(nil),         // 94: cairn.meta.v1.ShardBackup
-	(metapb.ReplacementStep)(0),        // 95: cairn.meta.v1.ReplacementStep
-	(*metapb.ReplacementProgress)(nil), // 96: cairn.meta.v1.ReplacementProgress
-	(*metapb.ShardCut)(nil),            // 97: cairn.meta.v1.ShardCut
-	(*metapb.KeptData)(nil),            // 98: cairn.meta.v1.KeptData
-	(*metapb.ShardPart)(nil),           // 99: cairn.meta.v1.ShardPart
-	(*metapb.Review)(nil),              // 100: cairn.meta.v1.Review
-	(*metapb.Declared)(nil),            // 101: cairn.meta.v1.Declared
-	(*metapb.DrillCall)(nil),           // 102: cairn.meta.v1.DrillCall
-	(*metapb.DrillAnswer)(nil),         // 103: cairn.meta.v1.DrillAnswer
+	(StartMode)(0),                     // 0: cairn.agent.v1.StartMode
+	(*AttachRequest)(nil),              // 1: cairn.agent.v1.AttachRequest
+	(*AttachResponse)(nil),             // 2: cairn.agent.v1.AttachResponse
+	(*Description)(nil),                // 3: cairn.agent.v1.Description
+	(*LendRequest)(nil),                // 4: cairn.agent.v1.LendRequest
+	(*Right)(nil),                      // 5: cairn.agent.v1.Right
+	(*LendResponse)(nil),               // 6: cairn.agent.v1.LendResponse
+	(*Load)(nil),                       // 7: cairn.agent.v1.Load
+	(*Member)(nil),                     // 8: cairn.agent.v1.Member
+	(*Copy)(nil),                       // 9: cairn.agent.v1.Copy
+	(*Held)(nil),                       // 10: cairn.agent.v1.Held
+	(*FenceRequest)(nil),               // 11: cairn.agent.v1.FenceRequest
+	(*FenceResponse)(nil),              // 12: cairn.agent.v1.FenceResponse
+	(*FollowRequest)(nil),              // 13: cairn.agent.v1.FollowRequest
+	(*FollowResponse)(nil),             // 14: cairn.agent.v1.FollowResponse
+	(*LeadRequest)(nil),                // 15: cairn.agent.v1.LeadRequest
+	(*LeadResponse)(nil),               // 16: cairn.agent.v1.LeadResponse
+	(*ConfirmRequest)(nil),             // 17: cairn.agent.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),            // 18: cairn.agent.v1.ConfirmResponse
+	(*YieldRequest)(nil),               // 19: cairn.agent.v1.YieldRequest
+	(*YieldResponse)(nil),              // 20: cairn.agent.v1.YieldResponse
+	(*DropRequest)(nil),                // 21: cairn.agent.v1.DropRequest
+	(*DropResponse)(nil),               // 22: cairn.agent.v1.DropResponse
+	(*StatusRequest)(nil),              // 23: cairn.agent.v1.StatusRequest
+	(*StatusResponse)(nil),             // 24: cairn.agent.v1.StatusResponse
+	(*CopyStatus)(nil),                 // 25: cairn.agent.v1.CopyStatus
+	(*Follower)(nil),                   // 26: cairn.agent.v1.Follower
+	(*Identity)(nil),                   // 27: cairn.agent.v1.Identity
+	(*Peer)(nil),                       // 28: cairn.agent.v1.Peer
+	(*StartMemberRequest)(nil),         // 29: cairn.agent.v1.StartMemberRequest
+	(*StartMemberResponse)(nil),        // 30: cairn.agent.v1.StartMemberResponse
+	(*AddLearnerRequest)(nil),          // 31: cairn.agent.v1.AddLearnerRequest
+	(*AddLearnerResponse)(nil),         // 32: cairn.agent.v1.AddLearnerResponse
+	(*PromoteLearnerRequest)(nil),      // 33: cairn.agent.v1.PromoteLearnerRequest
+	(*PromoteLearnerResponse)(nil),     // 34: cairn.agent.v1.PromoteLearnerResponse
+	(*RemoveMemberRequest)(nil),        // 35: cairn.agent.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil),       // 36: cairn.agent.v1.RemoveMemberResponse
+	(*TransferLeadershipRequest)(nil),  // 37: cairn.agent.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil), // 38: cairn.agent.v1.TransferLeadershipResponse
+	(*DeleteMemberRequest)(nil),        // 39: cairn.agent.v1.DeleteMemberRequest
+	(*DeleteMemberResponse)(nil),       // 40: cairn.agent.v1.DeleteMemberResponse
+	(*ListMembersRequest)(nil),         // 41: cairn.agent.v1.ListMembersRequest
+	(*ListMembersResponse)(nil),        // 42: cairn.agent.v1.ListMembersResponse
+	(*MemberStatus)(nil),               // 43: cairn.agent.v1.MemberStatus
+	(*MemberProgress)(nil),             // 44: cairn.agent.v1.MemberProgress
+	(*VitalsRequest)(nil),              // 45: cairn.agent.v1.VitalsRequest
+	(*VitalsResponse)(nil),             // 46: cairn.agent.v1.VitalsResponse
+	(*CheckRequest)(nil),               // 47: cairn.agent.v1.CheckRequest
+	(*CheckResponse)(nil),              // 48: cairn.agent.v1.CheckResponse
+	(*WatchRequest)(nil),               // 49: cairn.agent.v1.WatchRequest
+	(*WatchResponse)(nil),              // 50: cairn.agent.v1.WatchResponse
+	(*LimitCopyingRequest)(nil),        // 51: cairn.agent.v1.LimitCopyingRequest
+	(*LimitCopyingResponse)(nil),       // 52: cairn.agent.v1.LimitCopyingResponse
+	(*PrepareYieldRequest)(nil),        // 53: cairn.agent.v1.PrepareYieldRequest
+	(*PrepareYieldResponse)(nil),       // 54: cairn.agent.v1.PrepareYieldResponse
+	(*SetPausedRequest)(nil),           // 55: cairn.agent.v1.SetPausedRequest
+	(*SetPausedResponse)(nil),          // 56: cairn.agent.v1.SetPausedResponse
+	(*BackUpRequest)(nil),              // 57: cairn.agent.v1.BackUpRequest
+	(*BackUpResponse)(nil),             // 58: cairn.agent.v1.BackUpResponse
+	(*ListBackupsRequest)(nil),         // 59: cairn.agent.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),        // 60: cairn.agent.v1.ListBackupsResponse
+	(*ReplaceRequest)(nil),             // 61: cairn.agent.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),            // 62: cairn.agent.v1.ReplaceResponse
+	(*DiscardRequest)(nil),             // 63: cairn.agent.v1.DiscardRequest
+	(*DiscardResponse)(nil),            // 64: cairn.agent.v1.DiscardResponse
+	(*SwitchRequest)(nil),              // 65: cairn.agent.v1.SwitchRequest
+	(*SwitchResponse)(nil),             // 66: cairn.agent.v1.SwitchResponse
+	(*SplitKeyRequest)(nil),            // 67: cairn.agent.v1.SplitKeyRequest
+	(*SplitKeyResponse)(nil),           // 68: cairn.agent.v1.SplitKeyResponse
+	(*PrepareCutRequest)(nil),          // 69: cairn.agent.v1.PrepareCutRequest
+	(*PrepareCutResponse)(nil),         // 70: cairn.agent.v1.PrepareCutResponse
+	(*CutRequest)(nil),                 // 71: cairn.agent.v1.CutRequest
+	(*CutResponse)(nil),                // 72: cairn.agent.v1.CutResponse
+	(*AdvanceStampsRequest)(nil),       // 73: cairn.agent.v1.AdvanceStampsRequest
+	(*AdvanceStampsResponse)(nil),      // 74: cairn.agent.v1.AdvanceStampsResponse
+	(*SetAsideRequest)(nil),            // 75: cairn.agent.v1.SetAsideRequest
+	(*SetAsideResponse)(nil),           // 76: cairn.agent.v1.SetAsideResponse
+	(*ListKeptRequest)(nil),            // 77: cairn.agent.v1.ListKeptRequest
+	(*ListKeptResponse)(nil),           // 78: cairn.agent.v1.ListKeptResponse
+	(*DeleteKeptRequest)(nil),          // 79: cairn.agent.v1.DeleteKeptRequest
+	(*DeleteKeptResponse)(nil),         // 80: cairn.agent.v1.DeleteKeptResponse
+	(*SalvageRequest)(nil),             // 81: cairn.agent.v1.SalvageRequest
+	(*KeptSpan)(nil),                   // 82: cairn.agent.v1.KeptSpan
+	(*SalvageResponse)(nil),            // 83: cairn.agent.v1.SalvageResponse
+	(*Config)(nil),                     // 84: cairn.agent.v1.Config
+	(*ConfigureRequest)(nil),           // 85: cairn.agent.v1.ConfigureRequest
+	(*ConfigureResponse)(nil),          // 86: cairn.agent.v1.ConfigureResponse
+	(*VerifyRequest)(nil),              // 87: cairn.agent.v1.VerifyRequest
+	(*VerifyResponse)(nil),             // 88: cairn.agent.v1.VerifyResponse
+	(*SetCredentialsRequest)(nil),      // 89: cairn.agent.v1.SetCredentialsRequest
+	(*SetCredentialsResponse)(nil),     // 90: cairn.agent.v1.SetCredentialsResponse
+	(*Objects)(nil),                    // 91: cairn.agent.v1.Objects
+	(*ReviewRequest)(nil),              // 92: cairn.agent.v1.ReviewRequest
+	(*ReviewResponse)(nil),             // 93: cairn.agent.v1.ReviewResponse
+	(*DeclareRequest)(nil),             // 94: cairn.agent.v1.DeclareRequest
+	(*DeclareResponse)(nil),            // 95: cairn.agent.v1.DeclareResponse
+	(*DrillRequest)(nil),               // 96: cairn.agent.v1.DrillRequest
+	(*DrillResponse)(nil),              // 97: cairn.agent.v1.DrillResponse
+	nil,                                // 98: cairn.agent.v1.CopyStatus.NeedsEntry
+	nil,                                // 99: cairn.agent.v1.MemberStatus.NeedsEntry
+	nil,                                // 100: cairn.agent.v1.ReplaceRequest.OptionsEntry
+	nil,                                // 101: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	nil,                                // 102: cairn.agent.v1.VerifyResponse.DifferencesEntry
+	nil,                                // 103: cairn.agent.v1.VerifyResponse.ComputedEntry
+	nil,                                // 104: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	nil,                                // 105: cairn.agent.v1.Objects.SecretsEntry
+	(metapb.ShardAcks)(0),              // 106: cairn.meta.v1.ShardAcks
+	(*metapb.StorageTerms)(nil),        // 107: cairn.meta.v1.StorageTerms
+	(metapb.ShardPartition)(0),         // 108: cairn.meta.v1.ShardPartition
+	(*metapb.ShardPosition)(nil),       // 109: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),        // 110: cairn.meta.v1.ShardArchive
+	(*metapb.ShardGuarantees)(nil),     // 111: cairn.meta.v1.ShardGuarantees
+	(*metapb.Condition)(nil),           // 112: cairn.meta.v1.Condition
+	(*metapb.StorageVitals)(nil),       // 113: cairn.meta.v1.StorageVitals
+	(*metapb.ShardBackup)(nil),         // 114: cairn.meta.v1.ShardBackup
+	(metapb.ReplacementStep)(0),        // 115: cairn.meta.v1.ReplacementStep
+	(*metapb.ReplacementProgress)(nil), // 116: cairn.meta.v1.ReplacementProgress
+	(*metapb.ShardCut)(nil),            // 117: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),            // 118: cairn.meta.v1.KeptData
+	(*metapb.ShardPart)(nil),           // 119: cairn.meta.v1.ShardPart
+	(*metapb.Review)(nil),              // 120: cairn.meta.v1.Review
+	(*metapb.Declared)(nil),            // 121: cairn.meta.v1.Declared
+	(*metapb.DrillCall)(nil),           // 122: cairn.meta.v1.DrillCall
+	(*metapb.DrillAnswer)(nil),         // 123: cairn.meta.v1.DrillAnswer
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
-	2,   // 0: cairn.agent.v1.AttachResponse.description:type_name -> cairn.agent.v1.Description
-	86,  // 1: cairn.agent.v1.Description.acks:type_name -> cairn.meta.v1.ShardAcks
-	87,  // 2: cairn.agent.v1.Description.terms:type_name -> cairn.meta.v1.StorageTerms
-	4,   // 3: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
-	6,   // 4: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
-	7,   // 5: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
-	7,   // 6: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	88,  // 7: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
-	89,  // 8: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	89,  // 9: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
-	9,   // 10: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
-	8,   // 11: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
-	8,   // 12: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
-	8,   // 13: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
-	7,   // 14: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	89,  // 15: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	24,  // 16: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
-	9,   // 17: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
-	25,  // 18: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	90,  // 19: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
-	91,  // 20: cairn.agent.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
-	92,  // 21: cairn.agent.v1.CopyStatus.conditions:type_name -> cairn.meta.v1.Condition
-	79,  // 22: cairn.agent.v1.CopyStatus.needs:type_name -> cairn.agent.v1.CopyStatus.NeedsEntry
-	93,  // 23: cairn.agent.v1.VitalsResponse.vitals:type_name -> cairn.meta.v1.StorageVitals
-	92,  // 24: cairn.agent.v1.CheckResponse.conditions:type_name -> cairn.meta.v1.Condition
-	7,   // 25: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	94,  // 26: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	80,  // 27: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
-	95,  // 28: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
-	7,   // 29: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
-	7,   // 30: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
-	96,  // 31: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	97,  // 32: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	97,  // 33: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	81,  // 34: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	98,  // 35: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
-	99,  // 36: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
-	63,  // 37: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
-	65,  // 38: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
-	65,  // 39: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
-	82,  // 40: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	83,  // 41: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
-	84,  // 42: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	85,  // 43: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
-	72,  // 44: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
-	100, // 45: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
-	72,  // 46: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
-	101, // 47: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
-	102, // 48: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
-	103, // 49: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
-	0,   // 50: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	3,   // 51: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	10,  // 52: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	12,  // 53: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	14,  // 54: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	16,  // 55: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	18,  // 56: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	20,  // 57: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	22,  // 58: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	30,  // 59: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	26,  // 60: cairn.agent.v1.Agent.Vitals:input_type -> cairn.agent.v1.VitalsRequest
-	28,  // 61: cairn.agent.v1.Agent.Check:input_type -> cairn.agent.v1.CheckRequest
-	32,  // 62: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	34,  // 63: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	36,  // 64: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	38,  // 65: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	40,  // 66: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	42,  // 67: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
-	44,  // 68: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
-	46,  // 69: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
-	48,  // 70: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
-	50,  // 71: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
-	52,  // 72: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
-	54,  // 73: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
-	56,  // 74: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
-	58,  // 75: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
-	60,  // 76: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
-	62,  // 77: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
-	66,  // 78: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	68,  // 79: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	70,  // 80: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
-	73,  // 81: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
-	75,  // 82: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
-	77,  // 83: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
-	1,   // 84: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	5,   // 85: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	11,  // 86: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	13,  // 87: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	15,  // 88: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	17,  // 89: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	19,  // 90: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	21,  // 91: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	23,  // 92: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	31,  // 93: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	27,  // 94: cairn.agent.v1.Agent.Vitals:output_type -> cairn.agent.v1.VitalsResponse
-	29,  // 95: cairn.agent.v1.Agent.Check:output_type -> cairn.agent.v1.CheckResponse
-	33,  // 96: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	35,  // 97: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	37,  // 98: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	39,  // 99: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	41,  // 100: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	43,  // 101: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
-	45,  // 102: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
-	47,  // 103: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
-	49,  // 104: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
-	51,  // 105: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
-	53,  // 106: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
-	55,  // 107: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
-	57,  // 108: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
-	59,  // 109: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
-	61,  // 110: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
-	64,  // 111: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
-	67,  // 112: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	69,  // 113: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	71,  // 114: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
-	74,  // 115: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
-	76,  // 116: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
-	78,  // 117: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
-	84,  // [84:118] is the sub-list for method output_type
-	50,  // [50:84] is the sub-list for method input_type
-	50,  // [50:50] is the sub-list for extension type_name
-	50,  // [50:50] is the sub-list for extension extendee
-	0,   // [0:50] is the sub-list for field type_name
+	3,   // 0: cairn.agent.v1.AttachResponse.description:type_name -> cairn.agent.v1.Description
+	106, // 1: cairn.agent.v1.Description.acks:type_name -> cairn.meta.v1.ShardAcks
+	107, // 2: cairn.agent.v1.Description.terms:type_name -> cairn.meta.v1.StorageTerms
+	5,   // 3: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
+	7,   // 4: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
+	8,   // 5: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
+	8,   // 6: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
+	108, // 7: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
+	109, // 8: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	109, // 9: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	10,  // 10: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
+	9,   // 11: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
+	9,   // 12: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
+	9,   // 13: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
+	8,   // 14: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
+	109, // 15: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	25,  // 16: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
+	10,  // 17: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
+	26,  // 18: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
+	110, // 19: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	111, // 20: cairn.agent.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
+	112, // 21: cairn.agent.v1.CopyStatus.conditions:type_name -> cairn.meta.v1.Condition
+	98,  // 22: cairn.agent.v1.CopyStatus.needs:type_name -> cairn.agent.v1.CopyStatus.NeedsEntry
+	27,  // 23: cairn.agent.v1.StartMemberRequest.identity:type_name -> cairn.agent.v1.Identity
+	0,   // 24: cairn.agent.v1.StartMemberRequest.mode:type_name -> cairn.agent.v1.StartMode
+	28,  // 25: cairn.agent.v1.StartMemberRequest.voters:type_name -> cairn.agent.v1.Peer
+	28,  // 26: cairn.agent.v1.StartMemberRequest.peers:type_name -> cairn.agent.v1.Peer
+	28,  // 27: cairn.agent.v1.AddLearnerRequest.peer:type_name -> cairn.agent.v1.Peer
+	28,  // 28: cairn.agent.v1.PromoteLearnerRequest.peer:type_name -> cairn.agent.v1.Peer
+	28,  // 29: cairn.agent.v1.TransferLeadershipRequest.to:type_name -> cairn.agent.v1.Peer
+	43,  // 30: cairn.agent.v1.ListMembersResponse.members:type_name -> cairn.agent.v1.MemberStatus
+	27,  // 31: cairn.agent.v1.MemberStatus.identity:type_name -> cairn.agent.v1.Identity
+	44,  // 32: cairn.agent.v1.MemberStatus.members:type_name -> cairn.agent.v1.MemberProgress
+	112, // 33: cairn.agent.v1.MemberStatus.conditions:type_name -> cairn.meta.v1.Condition
+	99,  // 34: cairn.agent.v1.MemberStatus.needs:type_name -> cairn.agent.v1.MemberStatus.NeedsEntry
+	110, // 35: cairn.agent.v1.MemberStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	113, // 36: cairn.agent.v1.VitalsResponse.vitals:type_name -> cairn.meta.v1.StorageVitals
+	112, // 37: cairn.agent.v1.CheckResponse.conditions:type_name -> cairn.meta.v1.Condition
+	8,   // 38: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
+	114, // 39: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	100, // 40: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
+	115, // 41: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	8,   // 42: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
+	8,   // 43: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
+	116, // 44: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	117, // 45: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	117, // 46: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	101, // 47: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	118, // 48: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
+	119, // 49: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
+	82,  // 50: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
+	84,  // 51: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
+	84,  // 52: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
+	102, // 53: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	103, // 54: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
+	104, // 55: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	105, // 56: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
+	91,  // 57: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
+	120, // 58: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
+	91,  // 59: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
+	121, // 60: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
+	122, // 61: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
+	123, // 62: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
+	1,   // 63: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	4,   // 64: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	11,  // 65: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	13,  // 66: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	15,  // 67: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	17,  // 68: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	19,  // 69: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	21,  // 70: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	23,  // 71: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	29,  // 72: cairn.agent.v1.Agent.StartMember:input_type -> cairn.agent.v1.StartMemberRequest
+	31,  // 73: cairn.agent.v1.Agent.AddLearner:input_type -> cairn.agent.v1.AddLearnerRequest
+	33,  // 74: cairn.agent.v1.Agent.PromoteLearner:input_type -> cairn.agent.v1.PromoteLearnerRequest
+	35,  // 75: cairn.agent.v1.Agent.RemoveMember:input_type -> cairn.agent.v1.RemoveMemberRequest
+	37,  // 76: cairn.agent.v1.Agent.TransferLeadership:input_type -> cairn.agent.v1.TransferLeadershipRequest
+	39,  // 77: cairn.agent.v1.Agent.DeleteMember:input_type -> cairn.agent.v1.DeleteMemberRequest
+	41,  // 78: cairn.agent.v1.Agent.ListMembers:input_type -> cairn.agent.v1.ListMembersRequest
+	49,  // 79: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	45,  // 80: cairn.agent.v1.Agent.Vitals:input_type -> cairn.agent.v1.VitalsRequest
+	47,  // 81: cairn.agent.v1.Agent.Check:input_type -> cairn.agent.v1.CheckRequest
+	51,  // 82: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	53,  // 83: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	55,  // 84: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	57,  // 85: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	59,  // 86: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	61,  // 87: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	63,  // 88: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	65,  // 89: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	67,  // 90: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
+	69,  // 91: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
+	71,  // 92: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
+	73,  // 93: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
+	75,  // 94: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
+	77,  // 95: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
+	79,  // 96: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
+	81,  // 97: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
+	85,  // 98: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	87,  // 99: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	89,  // 100: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
+	92,  // 101: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
+	94,  // 102: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
+	96,  // 103: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
+	2,   // 104: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	6,   // 105: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	12,  // 106: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	14,  // 107: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	16,  // 108: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	18,  // 109: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	20,  // 110: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	22,  // 111: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	24,  // 112: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	30,  // 113: cairn.agent.v1.Agent.StartMember:output_type -> cairn.agent.v1.StartMemberResponse
+	32,  // 114: cairn.agent.v1.Agent.AddLearner:output_type -> cairn.agent.v1.AddLearnerResponse
+	34,  // 115: cairn.agent.v1.Agent.PromoteLearner:output_type -> cairn.agent.v1.PromoteLearnerResponse
+	36,  // 116: cairn.agent.v1.Agent.RemoveMember:output_type -> cairn.agent.v1.RemoveMemberResponse
+	38,  // 117: cairn.agent.v1.Agent.TransferLeadership:output_type -> cairn.agent.v1.TransferLeadershipResponse
+	40,  // 118: cairn.agent.v1.Agent.DeleteMember:output_type -> cairn.agent.v1.DeleteMemberResponse
+	42,  // 119: cairn.agent.v1.Agent.ListMembers:output_type -> cairn.agent.v1.ListMembersResponse
+	50,  // 120: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	46,  // 121: cairn.agent.v1.Agent.Vitals:output_type -> cairn.agent.v1.VitalsResponse
+	48,  // 122: cairn.agent.v1.Agent.Check:output_type -> cairn.agent.v1.CheckResponse
+	52,  // 123: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	54,  // 124: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	56,  // 125: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	58,  // 126: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	60,  // 127: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	62,  // 128: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	64,  // 129: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	66,  // 130: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	68,  // 131: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
+	70,  // 132: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
+	72,  // 133: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
+	74,  // 134: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
+	76,  // 135: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
+	78,  // 136: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
+	80,  // 137: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
+	83,  // 138: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
+	86,  // 139: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	88,  // 140: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	90,  // 141: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
+	93,  // 142: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
+	95,  // 143: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
+	97,  // 144: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
+	104, // [104:145] is the sub-list for method output_type
+	63,  // [63:104] is the sub-list for method input_type
+	63,  // [63:63] is the sub-list for extension type_name
+	63,  // [63:63] is the sub-list for extension extendee
+	0,   // [0:63] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }
@@ -4941,13 +6056,14 @@ func file_api_agentpb_agent_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   86,
+			NumEnums:      1,
+			NumMessages:   105,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_api_agentpb_agent_proto_goTypes,
 		DependencyIndexes: file_api_agentpb_agent_proto_depIdxs,
+		EnumInfos:         file_api_agentpb_agent_proto_enumTypes,
 		MessageInfos:      file_api_agentpb_agent_proto_msgTypes,
 	}.Build()
 	File_api_agentpb_agent_proto = out.File

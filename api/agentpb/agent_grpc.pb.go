@@ -21,40 +21,47 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Agent_Attach_FullMethodName         = "/cairn.agent.v1.Agent/Attach"
-	Agent_Lend_FullMethodName           = "/cairn.agent.v1.Agent/Lend"
-	Agent_Fence_FullMethodName          = "/cairn.agent.v1.Agent/Fence"
-	Agent_Follow_FullMethodName         = "/cairn.agent.v1.Agent/Follow"
-	Agent_Lead_FullMethodName           = "/cairn.agent.v1.Agent/Lead"
-	Agent_Confirm_FullMethodName        = "/cairn.agent.v1.Agent/Confirm"
-	Agent_Yield_FullMethodName          = "/cairn.agent.v1.Agent/Yield"
-	Agent_Drop_FullMethodName           = "/cairn.agent.v1.Agent/Drop"
-	Agent_Status_FullMethodName         = "/cairn.agent.v1.Agent/Status"
-	Agent_Watch_FullMethodName          = "/cairn.agent.v1.Agent/Watch"
-	Agent_Vitals_FullMethodName         = "/cairn.agent.v1.Agent/Vitals"
-	Agent_Check_FullMethodName          = "/cairn.agent.v1.Agent/Check"
-	Agent_LimitCopying_FullMethodName   = "/cairn.agent.v1.Agent/LimitCopying"
-	Agent_PrepareYield_FullMethodName   = "/cairn.agent.v1.Agent/PrepareYield"
-	Agent_SetPaused_FullMethodName      = "/cairn.agent.v1.Agent/SetPaused"
-	Agent_BackUp_FullMethodName         = "/cairn.agent.v1.Agent/BackUp"
-	Agent_ListBackups_FullMethodName    = "/cairn.agent.v1.Agent/ListBackups"
-	Agent_Replace_FullMethodName        = "/cairn.agent.v1.Agent/Replace"
-	Agent_Discard_FullMethodName        = "/cairn.agent.v1.Agent/Discard"
-	Agent_Switch_FullMethodName         = "/cairn.agent.v1.Agent/Switch"
-	Agent_SplitKey_FullMethodName       = "/cairn.agent.v1.Agent/SplitKey"
-	Agent_PrepareCut_FullMethodName     = "/cairn.agent.v1.Agent/PrepareCut"
-	Agent_Cut_FullMethodName            = "/cairn.agent.v1.Agent/Cut"
-	Agent_AdvanceStamps_FullMethodName  = "/cairn.agent.v1.Agent/AdvanceStamps"
-	Agent_SetAside_FullMethodName       = "/cairn.agent.v1.Agent/SetAside"
-	Agent_ListKept_FullMethodName       = "/cairn.agent.v1.Agent/ListKept"
-	Agent_DeleteKept_FullMethodName     = "/cairn.agent.v1.Agent/DeleteKept"
-	Agent_Salvage_FullMethodName        = "/cairn.agent.v1.Agent/Salvage"
-	Agent_Configure_FullMethodName      = "/cairn.agent.v1.Agent/Configure"
-	Agent_Verify_FullMethodName         = "/cairn.agent.v1.Agent/Verify"
-	Agent_SetCredentials_FullMethodName = "/cairn.agent.v1.Agent/SetCredentials"
-	Agent_Review_FullMethodName         = "/cairn.agent.v1.Agent/Review"
-	Agent_Declare_FullMethodName        = "/cairn.agent.v1.Agent/Declare"
-	Agent_Drill_FullMethodName          = "/cairn.agent.v1.Agent/Drill"
+	Agent_Attach_FullMethodName             = "/cairn.agent.v1.Agent/Attach"
+	Agent_Lend_FullMethodName               = "/cairn.agent.v1.Agent/Lend"
+	Agent_Fence_FullMethodName              = "/cairn.agent.v1.Agent/Fence"
+	Agent_Follow_FullMethodName             = "/cairn.agent.v1.Agent/Follow"
+	Agent_Lead_FullMethodName               = "/cairn.agent.v1.Agent/Lead"
+	Agent_Confirm_FullMethodName            = "/cairn.agent.v1.Agent/Confirm"
+	Agent_Yield_FullMethodName              = "/cairn.agent.v1.Agent/Yield"
+	Agent_Drop_FullMethodName               = "/cairn.agent.v1.Agent/Drop"
+	Agent_Status_FullMethodName             = "/cairn.agent.v1.Agent/Status"
+	Agent_StartMember_FullMethodName        = "/cairn.agent.v1.Agent/StartMember"
+	Agent_AddLearner_FullMethodName         = "/cairn.agent.v1.Agent/AddLearner"
+	Agent_PromoteLearner_FullMethodName     = "/cairn.agent.v1.Agent/PromoteLearner"
+	Agent_RemoveMember_FullMethodName       = "/cairn.agent.v1.Agent/RemoveMember"
+	Agent_TransferLeadership_FullMethodName = "/cairn.agent.v1.Agent/TransferLeadership"
+	Agent_DeleteMember_FullMethodName       = "/cairn.agent.v1.Agent/DeleteMember"
+	Agent_ListMembers_FullMethodName        = "/cairn.agent.v1.Agent/ListMembers"
+	Agent_Watch_FullMethodName              = "/cairn.agent.v1.Agent/Watch"
+	Agent_Vitals_FullMethodName             = "/cairn.agent.v1.Agent/Vitals"
+	Agent_Check_FullMethodName              = "/cairn.agent.v1.Agent/Check"
+	Agent_LimitCopying_FullMethodName       = "/cairn.agent.v1.Agent/LimitCopying"
+	Agent_PrepareYield_FullMethodName       = "/cairn.agent.v1.Agent/PrepareYield"
+	Agent_SetPaused_FullMethodName          = "/cairn.agent.v1.Agent/SetPaused"
+	Agent_BackUp_FullMethodName             = "/cairn.agent.v1.Agent/BackUp"
+	Agent_ListBackups_FullMethodName        = "/cairn.agent.v1.Agent/ListBackups"
+	Agent_Replace_FullMethodName            = "/cairn.agent.v1.Agent/Replace"
+	Agent_Discard_FullMethodName            = "/cairn.agent.v1.Agent/Discard"
+	Agent_Switch_FullMethodName             = "/cairn.agent.v1.Agent/Switch"
+	Agent_SplitKey_FullMethodName           = "/cairn.agent.v1.Agent/SplitKey"
+	Agent_PrepareCut_FullMethodName         = "/cairn.agent.v1.Agent/PrepareCut"
+	Agent_Cut_FullMethodName                = "/cairn.agent.v1.Agent/Cut"
+	Agent_AdvanceStamps_FullMethodName      = "/cairn.agent.v1.Agent/AdvanceStamps"
+	Agent_SetAside_FullMethodName           = "/cairn.agent.v1.Agent/SetAside"
+	Agent_ListKept_FullMethodName           = "/cairn.agent.v1.Agent/ListKept"
+	Agent_DeleteKept_FullMethodName         = "/cairn.agent.v1.Agent/DeleteKept"
+	Agent_Salvage_FullMethodName            = "/cairn.agent.v1.Agent/Salvage"
+	Agent_Configure_FullMethodName          = "/cairn.agent.v1.Agent/Configure"
+	Agent_Verify_FullMethodName             = "/cairn.agent.v1.Agent/Verify"
+	Agent_SetCredentials_FullMethodName     = "/cairn.agent.v1.Agent/SetCredentials"
+	Agent_Review_FullMethodName             = "/cairn.agent.v1.Agent/Review"
+	Agent_Declare_FullMethodName            = "/cairn.agent.v1.Agent/Declare"
+	Agent_Drill_FullMethodName              = "/cairn.agent.v1.Agent/Drill"
 )
 
 // AgentClient is the client API for Agent service.
@@ -75,6 +82,14 @@ type AgentClient interface {
 	Yield(ctx context.Context, in *YieldRequest, opts ...grpc.CallOption) (*YieldResponse, error)
 	Drop(ctx context.Context, in *DropRequest, opts ...grpc.CallOption) (*DropResponse, error)
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusResponse, error)
+	// The feature "raft" (shard.Raft) replaces the calls from Fence to Status by the following.
+	StartMember(ctx context.Context, in *StartMemberRequest, opts ...grpc.CallOption) (*StartMemberResponse, error)
+	AddLearner(ctx context.Context, in *AddLearnerRequest, opts ...grpc.CallOption) (*AddLearnerResponse, error)
+	PromoteLearner(ctx context.Context, in *PromoteLearnerRequest, opts ...grpc.CallOption) (*PromoteLearnerResponse, error)
+	RemoveMember(ctx context.Context, in *RemoveMemberRequest, opts ...grpc.CallOption) (*RemoveMemberResponse, error)
+	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
+	DeleteMember(ctx context.Context, in *DeleteMemberRequest, opts ...grpc.CallOption) (*DeleteMemberResponse, error)
+	ListMembers(ctx context.Context, in *ListMembersRequest, opts ...grpc.CallOption) (*ListMembersResponse, error)
 	// Watch reports the copies whose status the node should read (shard.Copy.Notify).
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
 	// Vitals is the feature "vitals" (shard.Monitored).
@@ -209,6 +224,76 @@ func (c *agentClient) Status(ctx context.Context, in *StatusRequest, opts ...grp
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(StatusResponse)
 	err := c.cc.Invoke(ctx, Agent_Status_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) StartMember(ctx context.Context, in *StartMemberRequest, opts ...grpc.CallOption) (*StartMemberResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(StartMemberResponse)
+	err := c.cc.Invoke(ctx, Agent_StartMember_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) AddLearner(ctx context.Context, in *AddLearnerRequest, opts ...grpc.CallOption) (*AddLearnerResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AddLearnerResponse)
+	err := c.cc.Invoke(ctx, Agent_AddLearner_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) PromoteLearner(ctx context.Context, in *PromoteLearnerRequest, opts ...grpc.CallOption) (*PromoteLearnerResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PromoteLearnerResponse)
+	err := c.cc.Invoke(ctx, Agent_PromoteLearner_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) RemoveMember(ctx context.Context, in *RemoveMemberRequest, opts ...grpc.CallOption) (*RemoveMemberResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RemoveMemberResponse)
+	err := c.cc.Invoke(ctx, Agent_RemoveMember_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(TransferLeadershipResponse)
+	err := c.cc.Invoke(ctx, Agent_TransferLeadership_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) DeleteMember(ctx context.Context, in *DeleteMemberRequest, opts ...grpc.CallOption) (*DeleteMemberResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteMemberResponse)
+	err := c.cc.Invoke(ctx, Agent_DeleteMember_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) ListMembers(ctx context.Context, in *ListMembersRequest, opts ...grpc.CallOption) (*ListMembersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListMembersResponse)
+	err := c.cc.Invoke(ctx, Agent_ListMembers_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -492,6 +577,14 @@ type AgentServer interface {
 	Yield(context.Context, *YieldRequest) (*YieldResponse, error)
 	Drop(context.Context, *DropRequest) (*DropResponse, error)
 	Status(context.Context, *StatusRequest) (*StatusResponse, error)
+	// The feature "raft" (shard.Raft) replaces the calls from Fence to Status by the following.
+	StartMember(context.Context, *StartMemberRequest) (*StartMemberResponse, error)
+	AddLearner(context.Context, *AddLearnerRequest) (*AddLearnerResponse, error)
+	PromoteLearner(context.Context, *PromoteLearnerRequest) (*PromoteLearnerResponse, error)
+	RemoveMember(context.Context, *RemoveMemberRequest) (*RemoveMemberResponse, error)
+	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
+	DeleteMember(context.Context, *DeleteMemberRequest) (*DeleteMemberResponse, error)
+	ListMembers(context.Context, *ListMembersRequest) (*ListMembersResponse, error)
 	// Watch reports the copies whose status the node should read (shard.Copy.Notify).
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
 	// Vitals is the feature "vitals" (shard.Monitored).
@@ -568,6 +661,27 @@ func (UnimplementedAgentServer) Drop(context.Context, *DropRequest) (*DropRespon
 }
 func (UnimplementedAgentServer) Status(context.Context, *StatusRequest) (*StatusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Status not implemented")
+}
+func (UnimplementedAgentServer) StartMember(context.Context, *StartMemberRequest) (*StartMemberResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method StartMember not implemented")
+}
+func (UnimplementedAgentServer) AddLearner(context.Context, *AddLearnerRequest) (*AddLearnerResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AddLearner not implemented")
+}
+func (UnimplementedAgentServer) PromoteLearner(context.Context, *PromoteLearnerRequest) (*PromoteLearnerResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PromoteLearner not implemented")
+}
+func (UnimplementedAgentServer) RemoveMember(context.Context, *RemoveMemberRequest) (*RemoveMemberResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RemoveMember not implemented")
+}
+func (UnimplementedAgentServer) TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method TransferLeadership not implemented")
+}
+func (UnimplementedAgentServer) DeleteMember(context.Context, *DeleteMemberRequest) (*DeleteMemberResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteMember not implemented")
+}
+func (UnimplementedAgentServer) ListMembers(context.Context, *ListMembersRequest) (*ListMembersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListMembers not implemented")
 }
 func (UnimplementedAgentServer) Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
@@ -823,6 +937,132 @@ func _Agent_Status_Handler(srv interface{}, ctx context.Context, dec func(interf
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AgentServer).Status(ctx, req.(*StatusRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_StartMember_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(StartMemberRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).StartMember(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_StartMember_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).StartMember(ctx, req.(*StartMemberRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_AddLearner_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AddLearnerRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).AddLearner(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_AddLearner_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).AddLearner(ctx, req.(*AddLearnerRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_PromoteLearner_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PromoteLearnerRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).PromoteLearner(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_PromoteLearner_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).PromoteLearner(ctx, req.(*PromoteLearnerRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_RemoveMember_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RemoveMemberRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).RemoveMember(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_RemoveMember_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).RemoveMember(ctx, req.(*RemoveMemberRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_TransferLeadership_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(TransferLeadershipRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).TransferLeadership(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_TransferLeadership_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).TransferLeadership(ctx, req.(*TransferLeadershipRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_DeleteMember_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteMemberRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).DeleteMember(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_DeleteMember_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).DeleteMember(ctx, req.(*DeleteMemberRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_ListMembers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListMembersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).ListMembers(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_ListMembers_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).ListMembers(ctx, req.(*ListMembersRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1312,6 +1552,34 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Status",
 			Handler:    _Agent_Status_Handler,
+		},
+		{
+			MethodName: "StartMember",
+			Handler:    _Agent_StartMember_Handler,
+		},
+		{
+			MethodName: "AddLearner",
+			Handler:    _Agent_AddLearner_Handler,
+		},
+		{
+			MethodName: "PromoteLearner",
+			Handler:    _Agent_PromoteLearner_Handler,
+		},
+		{
+			MethodName: "RemoveMember",
+			Handler:    _Agent_RemoveMember_Handler,
+		},
+		{
+			MethodName: "TransferLeadership",
+			Handler:    _Agent_TransferLeadership_Handler,
+		},
+		{
+			MethodName: "DeleteMember",
+			Handler:    _Agent_DeleteMember_Handler,
+		},
+		{
+			MethodName: "ListMembers",
+			Handler:    _Agent_ListMembers_Handler,
 		},
 		{
 			MethodName: "Vitals",

@@ -312,7 +312,8 @@ type FoundCopy struct {
 	Whole         bool                   `protobuf:"varint,5,opt,name=whole,proto3" json:"whole,omitempty"`
 	Position      *metapb.ShardPosition  `protobuf:"bytes,6,opt,name=position,proto3" json:"position,omitempty"`  // zero if the storage does not know it while its server is stopped
 	Accepted      uint64                 `protobuf:"varint,7,opt,name=accepted,proto3" json:"accepted,omitempty"` // see shard.Status.Accepted
-	Lineage       uint64                 `protobuf:"varint,8,opt,name=lineage,proto3" json:"lineage,omitempty"`   // see shard.Status.Lineage
+	Lineage       uint64                 `protobuf:"varint,8,opt,name=lineage,proto3" json:"lineage,omitempty"`   // see shard.Status.Lineage; for a shard.Raft, the ID of its cluster
+	Member        uint64                 `protobuf:"varint,9,opt,name=member,proto3" json:"member,omitempty"`     // only for a shard.Raft: see shard.Identity
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -399,6 +400,13 @@ func (x *FoundCopy) GetAccepted() uint64 {
 func (x *FoundCopy) GetLineage() uint64 {
 	if x != nil {
 		return x.Lineage
+	}
+	return 0
+}
+
+func (x *FoundCopy) GetMember() uint64 {
+	if x != nil {
+		return x.Member
 	}
 	return 0
 }
@@ -1175,7 +1183,7 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"FoundShard\x122\n" +
 	"\x05shard\x18\x01 \x01(\v2\x1c.cairn.meta.v1.RestoredShardR\x05shard\x124\n" +
 	"\x06copies\x18\x02 \x03(\v2\x1c.cairn.recovery.v1.FoundCopyR\x06copies\x12\x14\n" +
-	"\x05doubt\x18\x03 \x01(\tR\x05doubt\"\xe8\x01\n" +
+	"\x05doubt\x18\x03 \x01(\tR\x05doubt\"\x80\x02\n" +
 	"\tFoundCopy\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x14\n" +
@@ -1184,7 +1192,8 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\x05whole\x18\x05 \x01(\bR\x05whole\x128\n" +
 	"\bposition\x18\x06 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x1a\n" +
 	"\baccepted\x18\a \x01(\x04R\baccepted\x12\x18\n" +
-	"\alineage\x18\b \x01(\x04R\alineage\";\n" +
+	"\alineage\x18\b \x01(\x04R\alineage\x12\x16\n" +
+	"\x06member\x18\t \x01(\x04R\x06member\";\n" +
 	"\rSurveyRequest\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x10\n" +
 	"\x03via\x18\x02 \x01(\tR\x03via\"?\n" +

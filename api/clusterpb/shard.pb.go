@@ -680,6 +680,7 @@ type CopyStatus struct {
 	Guarantees       *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"`    // unset: the storage reports none
 	Damage           string                  `protobuf:"bytes,25,opt,name=damage,proto3" json:"damage,omitempty"`            // see shard.Status
 	Progressing      bool                    `protobuf:"varint,50,opt,name=progressing,proto3" json:"progressing,omitempty"` // work on the copy, such as a checkpoint or a rewind, has advanced within the last seconds
+	Raft             *RaftStatus             `protobuf:"bytes,51,opt,name=raft,proto3" json:"raft,omitempty"`                // set if the database elects its own leaders, and has answered
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -868,6 +869,82 @@ func (x *CopyStatus) GetProgressing() bool {
 	return false
 }
 
+func (x *CopyStatus) GetRaft() *RaftStatus {
+	if x != nil {
+		return x.Raft
+	}
+	return nil
+}
+
+// RaftStatus is a copy's member of the database's own Raft cluster. See shard.RaftStatus.
+type RaftStatus struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cluster       uint64                 `protobuf:"varint,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	Member        uint64                 `protobuf:"varint,2,opt,name=member,proto3" json:"member,omitempty"` // 0: the storage has none
+	Leader        uint64                 `protobuf:"varint,3,opt,name=leader,proto3" json:"leader,omitempty"`
+	Term          uint64                 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RaftStatus) Reset() {
+	*x = RaftStatus{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RaftStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RaftStatus) ProtoMessage() {}
+
+func (x *RaftStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RaftStatus.ProtoReflect.Descriptor instead.
+func (*RaftStatus) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *RaftStatus) GetCluster() uint64 {
+	if x != nil {
+		return x.Cluster
+	}
+	return 0
+}
+
+func (x *RaftStatus) GetMember() uint64 {
+	if x != nil {
+		return x.Member
+	}
+	return 0
+}
+
+func (x *RaftStatus) GetLeader() uint64 {
+	if x != nil {
+		return x.Leader
+	}
+	return 0
+}
+
+func (x *RaftStatus) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
 type FollowerStatus struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	ReplicaId      uint64                 `protobuf:"varint,1,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
@@ -881,7 +958,7 @@ type FollowerStatus struct {
 
 func (x *FollowerStatus) Reset() {
 	*x = FollowerStatus{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[7]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -893,7 +970,7 @@ func (x *FollowerStatus) String() string {
 func (*FollowerStatus) ProtoMessage() {}
 
 func (x *FollowerStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[7]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -906,7 +983,7 @@ func (x *FollowerStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowerStatus.ProtoReflect.Descriptor instead.
 func (*FollowerStatus) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{7}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *FollowerStatus) GetReplicaId() uint64 {
@@ -960,7 +1037,7 @@ type BackupStatus struct {
 
 func (x *BackupStatus) Reset() {
 	*x = BackupStatus{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -972,7 +1049,7 @@ func (x *BackupStatus) String() string {
 func (*BackupStatus) ProtoMessage() {}
 
 func (x *BackupStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[8]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -985,7 +1062,7 @@ func (x *BackupStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupStatus.ProtoReflect.Descriptor instead.
 func (*BackupStatus) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{8}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *BackupStatus) GetListedUnixMicros() int64 {
@@ -1050,7 +1127,7 @@ type BackupProblem struct {
 
 func (x *BackupProblem) Reset() {
 	*x = BackupProblem{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1062,7 +1139,7 @@ func (x *BackupProblem) String() string {
 func (*BackupProblem) ProtoMessage() {}
 
 func (x *BackupProblem) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[9]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1075,7 +1152,7 @@ func (x *BackupProblem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupProblem.ProtoReflect.Descriptor instead.
 func (*BackupProblem) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{9}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *BackupProblem) GetKind() BackupProblemKind {
@@ -1118,7 +1195,7 @@ type SplitShardRequest struct {
 
 func (x *SplitShardRequest) Reset() {
 	*x = SplitShardRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1130,7 +1207,7 @@ func (x *SplitShardRequest) String() string {
 func (*SplitShardRequest) ProtoMessage() {}
 
 func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[10]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1143,7 +1220,7 @@ func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitShardRequest.ProtoReflect.Descriptor instead.
 func (*SplitShardRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{10}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SplitShardRequest) GetGroup() string {
@@ -1183,7 +1260,7 @@ type SplitShardResponse struct {
 
 func (x *SplitShardResponse) Reset() {
 	*x = SplitShardResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1195,7 +1272,7 @@ func (x *SplitShardResponse) String() string {
 func (*SplitShardResponse) ProtoMessage() {}
 
 func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[11]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1208,7 +1285,7 @@ func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitShardResponse.ProtoReflect.Descriptor instead.
 func (*SplitShardResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{11}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SplitShardResponse) GetReshard() *Reshard {
@@ -1229,7 +1306,7 @@ type MergeShardsRequest struct {
 
 func (x *MergeShardsRequest) Reset() {
 	*x = MergeShardsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1241,7 +1318,7 @@ func (x *MergeShardsRequest) String() string {
 func (*MergeShardsRequest) ProtoMessage() {}
 
 func (x *MergeShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[12]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1254,7 +1331,7 @@ func (x *MergeShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeShardsRequest.ProtoReflect.Descriptor instead.
 func (*MergeShardsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{12}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *MergeShardsRequest) GetGroup() string {
@@ -1287,7 +1364,7 @@ type MergeShardsResponse struct {
 
 func (x *MergeShardsResponse) Reset() {
 	*x = MergeShardsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1299,7 +1376,7 @@ func (x *MergeShardsResponse) String() string {
 func (*MergeShardsResponse) ProtoMessage() {}
 
 func (x *MergeShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[13]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1312,7 +1389,7 @@ func (x *MergeShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeShardsResponse.ProtoReflect.Descriptor instead.
 func (*MergeShardsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{13}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *MergeShardsResponse) GetReshard() *Reshard {
@@ -1331,7 +1408,7 @@ type AwaitReshardRequest struct {
 
 func (x *AwaitReshardRequest) Reset() {
 	*x = AwaitReshardRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1343,7 +1420,7 @@ func (x *AwaitReshardRequest) String() string {
 func (*AwaitReshardRequest) ProtoMessage() {}
 
 func (x *AwaitReshardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[14]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1356,7 +1433,7 @@ func (x *AwaitReshardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitReshardRequest.ProtoReflect.Descriptor instead.
 func (*AwaitReshardRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{14}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *AwaitReshardRequest) GetReshard() *Reshard {
@@ -1375,7 +1452,7 @@ type AwaitReshardResponse struct {
 
 func (x *AwaitReshardResponse) Reset() {
 	*x = AwaitReshardResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1387,7 +1464,7 @@ func (x *AwaitReshardResponse) String() string {
 func (*AwaitReshardResponse) ProtoMessage() {}
 
 func (x *AwaitReshardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[15]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1400,7 +1477,7 @@ func (x *AwaitReshardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitReshardResponse.ProtoReflect.Descriptor instead.
 func (*AwaitReshardResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{15}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AwaitReshardResponse) GetReshard() *Reshard {
@@ -1431,7 +1508,7 @@ type Reshard struct {
 
 func (x *Reshard) Reset() {
 	*x = Reshard{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1443,7 +1520,7 @@ func (x *Reshard) String() string {
 func (*Reshard) ProtoMessage() {}
 
 func (x *Reshard) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[16]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1456,7 +1533,7 @@ func (x *Reshard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reshard.ProtoReflect.Descriptor instead.
 func (*Reshard) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{16}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Reshard) GetGroup() string {
@@ -1549,7 +1626,7 @@ type BackUpShardRequest struct {
 
 func (x *BackUpShardRequest) Reset() {
 	*x = BackUpShardRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1561,7 +1638,7 @@ func (x *BackUpShardRequest) String() string {
 func (*BackUpShardRequest) ProtoMessage() {}
 
 func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[17]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1574,7 +1651,7 @@ func (x *BackUpShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpShardRequest.ProtoReflect.Descriptor instead.
 func (*BackUpShardRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{17}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BackUpShardRequest) GetGroup() string {
@@ -1627,7 +1704,7 @@ type BackUpShardResponse struct {
 
 func (x *BackUpShardResponse) Reset() {
 	*x = BackUpShardResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1639,7 +1716,7 @@ func (x *BackUpShardResponse) String() string {
 func (*BackUpShardResponse) ProtoMessage() {}
 
 func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[18]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1652,7 +1729,7 @@ func (x *BackUpShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpShardResponse.ProtoReflect.Descriptor instead.
 func (*BackUpShardResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{18}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *BackUpShardResponse) GetSinceUnixMicros() int64 {
@@ -1707,7 +1784,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1719,7 +1796,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[19]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1732,7 +1809,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{19}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListBackupsRequest) GetGroup() string {
@@ -1758,7 +1835,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[20]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1770,7 +1847,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[20]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1783,7 +1860,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{20}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
@@ -1805,7 +1882,7 @@ type RebuildCopyRequest struct {
 
 func (x *RebuildCopyRequest) Reset() {
 	*x = RebuildCopyRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1817,7 +1894,7 @@ func (x *RebuildCopyRequest) String() string {
 func (*RebuildCopyRequest) ProtoMessage() {}
 
 func (x *RebuildCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1830,7 +1907,7 @@ func (x *RebuildCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebuildCopyRequest.ProtoReflect.Descriptor instead.
 func (*RebuildCopyRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{21}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RebuildCopyRequest) GetGroup() string {
@@ -1869,7 +1946,7 @@ type RebuildCopyResponse struct {
 
 func (x *RebuildCopyResponse) Reset() {
 	*x = RebuildCopyResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1881,7 +1958,7 @@ func (x *RebuildCopyResponse) String() string {
 func (*RebuildCopyResponse) ProtoMessage() {}
 
 func (x *RebuildCopyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1894,7 +1971,7 @@ func (x *RebuildCopyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebuildCopyResponse.ProtoReflect.Descriptor instead.
 func (*RebuildCopyResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{22}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{23}
 }
 
 // Kept is data that the database on a node has set aside.
@@ -1909,7 +1986,7 @@ type Kept struct {
 
 func (x *Kept) Reset() {
 	*x = Kept{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1921,7 +1998,7 @@ func (x *Kept) String() string {
 func (*Kept) ProtoMessage() {}
 
 func (x *Kept) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1934,7 +2011,7 @@ func (x *Kept) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Kept.ProtoReflect.Descriptor instead.
 func (*Kept) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{23}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Kept) GetNodeId() uint64 {
@@ -1967,7 +2044,7 @@ type ListKeptRequest struct {
 
 func (x *ListKeptRequest) Reset() {
 	*x = ListKeptRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1979,7 +2056,7 @@ func (x *ListKeptRequest) String() string {
 func (*ListKeptRequest) ProtoMessage() {}
 
 func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1992,7 +2069,7 @@ func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptRequest.ProtoReflect.Descriptor instead.
 func (*ListKeptRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{24}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListKeptRequest) GetGroup() string {
@@ -2012,7 +2089,7 @@ type ListKeptResponse struct {
 
 func (x *ListKeptResponse) Reset() {
 	*x = ListKeptResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2024,7 +2101,7 @@ func (x *ListKeptResponse) String() string {
 func (*ListKeptResponse) ProtoMessage() {}
 
 func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2037,7 +2114,7 @@ func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptResponse.ProtoReflect.Descriptor instead.
 func (*ListKeptResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{25}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListKeptResponse) GetKept() []*Kept {
@@ -2066,7 +2143,7 @@ type DeleteKeptRequest struct {
 
 func (x *DeleteKeptRequest) Reset() {
 	*x = DeleteKeptRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2078,7 +2155,7 @@ func (x *DeleteKeptRequest) String() string {
 func (*DeleteKeptRequest) ProtoMessage() {}
 
 func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2091,7 +2168,7 @@ func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptRequest.ProtoReflect.Descriptor instead.
 func (*DeleteKeptRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{26}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DeleteKeptRequest) GetNodeId() uint64 {
@@ -2131,7 +2208,7 @@ type DeleteKeptResponse struct {
 
 func (x *DeleteKeptResponse) Reset() {
 	*x = DeleteKeptResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2143,7 +2220,7 @@ func (x *DeleteKeptResponse) String() string {
 func (*DeleteKeptResponse) ProtoMessage() {}
 
 func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2156,7 +2233,7 @@ func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptResponse.ProtoReflect.Descriptor instead.
 func (*DeleteKeptResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{27}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeleteKeptResponse) GetDeleted() *Kept {
@@ -2177,7 +2254,7 @@ type ShardCopying struct {
 
 func (x *ShardCopying) Reset() {
 	*x = ShardCopying{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2189,7 +2266,7 @@ func (x *ShardCopying) String() string {
 func (*ShardCopying) ProtoMessage() {}
 
 func (x *ShardCopying) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2202,7 +2279,7 @@ func (x *ShardCopying) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCopying.ProtoReflect.Descriptor instead.
 func (*ShardCopying) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{28}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ShardCopying) GetDescriptor_() *metapb.RangeDescriptor {
@@ -2232,7 +2309,7 @@ type ReplaceShardDataRequest struct {
 
 func (x *ReplaceShardDataRequest) Reset() {
 	*x = ReplaceShardDataRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2244,7 +2321,7 @@ func (x *ReplaceShardDataRequest) String() string {
 func (*ReplaceShardDataRequest) ProtoMessage() {}
 
 func (x *ReplaceShardDataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2257,7 +2334,7 @@ func (x *ReplaceShardDataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceShardDataRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceShardDataRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{29}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReplaceShardDataRequest) GetGroup() string {
@@ -2305,7 +2382,7 @@ type ReplaceShardDataResponse struct {
 
 func (x *ReplaceShardDataResponse) Reset() {
 	*x = ReplaceShardDataResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2317,7 +2394,7 @@ func (x *ReplaceShardDataResponse) String() string {
 func (*ReplaceShardDataResponse) ProtoMessage() {}
 
 func (x *ReplaceShardDataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2330,7 +2407,7 @@ func (x *ReplaceShardDataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceShardDataResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceShardDataResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{30}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReplaceShardDataResponse) GetOperation() *metapb.Operation {
@@ -2362,7 +2439,7 @@ type OwnRequest struct {
 
 func (x *OwnRequest) Reset() {
 	*x = OwnRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2374,7 +2451,7 @@ func (x *OwnRequest) String() string {
 func (*OwnRequest) ProtoMessage() {}
 
 func (x *OwnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2387,7 +2464,7 @@ func (x *OwnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRequest.ProtoReflect.Descriptor instead.
 func (*OwnRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{31}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *OwnRequest) GetGroup() string {
@@ -2446,7 +2523,7 @@ type OwnResponse struct {
 
 func (x *OwnResponse) Reset() {
 	*x = OwnResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[32]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2458,7 +2535,7 @@ func (x *OwnResponse) String() string {
 func (*OwnResponse) ProtoMessage() {}
 
 func (x *OwnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[32]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2471,7 +2548,7 @@ func (x *OwnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnResponse.ProtoReflect.Descriptor instead.
 func (*OwnResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{32}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *OwnResponse) GetCursor() uint64 {
@@ -2520,7 +2597,7 @@ type OwnedSpan struct {
 
 func (x *OwnedSpan) Reset() {
 	*x = OwnedSpan{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[33]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2532,7 +2609,7 @@ func (x *OwnedSpan) String() string {
 func (*OwnedSpan) ProtoMessage() {}
 
 func (x *OwnedSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[33]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2545,7 +2622,7 @@ func (x *OwnedSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnedSpan.ProtoReflect.Descriptor instead.
 func (*OwnedSpan) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{33}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *OwnedSpan) GetStart() []byte {
@@ -2572,7 +2649,7 @@ type ListShardLoadRequest struct {
 
 func (x *ListShardLoadRequest) Reset() {
 	*x = ListShardLoadRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[34]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2584,7 +2661,7 @@ func (x *ListShardLoadRequest) String() string {
 func (*ListShardLoadRequest) ProtoMessage() {}
 
 func (x *ListShardLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[34]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2597,7 +2674,7 @@ func (x *ListShardLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardLoadRequest.ProtoReflect.Descriptor instead.
 func (*ListShardLoadRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{34}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListShardLoadRequest) GetGroup() string {
@@ -2626,7 +2703,7 @@ type ListShardLoadResponse struct {
 
 func (x *ListShardLoadResponse) Reset() {
 	*x = ListShardLoadResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[35]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2638,7 +2715,7 @@ func (x *ListShardLoadResponse) String() string {
 func (*ListShardLoadResponse) ProtoMessage() {}
 
 func (x *ListShardLoadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[35]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2651,7 +2728,7 @@ func (x *ListShardLoadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardLoadResponse.ProtoReflect.Descriptor instead.
 func (*ListShardLoadResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{35}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListShardLoadResponse) GetBands() []*LoadBand {
@@ -2698,7 +2775,7 @@ type LoadBand struct {
 
 func (x *LoadBand) Reset() {
 	*x = LoadBand{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[36]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2710,7 +2787,7 @@ func (x *LoadBand) String() string {
 func (*LoadBand) ProtoMessage() {}
 
 func (x *LoadBand) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[36]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2723,7 +2800,7 @@ func (x *LoadBand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadBand.ProtoReflect.Descriptor instead.
 func (*LoadBand) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{36}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *LoadBand) GetShard() uint32 {
@@ -2787,7 +2864,7 @@ type LoadQuery struct {
 
 func (x *LoadQuery) Reset() {
 	*x = LoadQuery{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[37]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2799,7 +2876,7 @@ func (x *LoadQuery) String() string {
 func (*LoadQuery) ProtoMessage() {}
 
 func (x *LoadQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[37]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2812,7 +2889,7 @@ func (x *LoadQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadQuery.ProtoReflect.Descriptor instead.
 func (*LoadQuery) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{37}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *LoadQuery) GetKeyspaceId() uint64 {
@@ -2847,7 +2924,7 @@ type ListEventsRequest struct {
 
 func (x *ListEventsRequest) Reset() {
 	*x = ListEventsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[38]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2859,7 +2936,7 @@ func (x *ListEventsRequest) String() string {
 func (*ListEventsRequest) ProtoMessage() {}
 
 func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[38]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2872,7 +2949,7 @@ func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
 func (*ListEventsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{38}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListEventsRequest) GetFilter() *Filter {
@@ -2908,7 +2985,7 @@ type ListEventsResponse struct {
 
 func (x *ListEventsResponse) Reset() {
 	*x = ListEventsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[39]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2920,7 +2997,7 @@ func (x *ListEventsResponse) String() string {
 func (*ListEventsResponse) ProtoMessage() {}
 
 func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[39]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2933,7 +3010,7 @@ func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
 func (*ListEventsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{39}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListEventsResponse) GetEvents() []*Event {
@@ -3016,7 +3093,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x124\n" +
-	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xda\x06\n" +
+	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\x8c\a\n" +
 	"\n" +
 	"CopyStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
@@ -3045,7 +3122,14 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"guarantees\x18\x18 \x01(\v2\x1e.cairn.meta.v1.ShardGuaranteesR\n" +
 	"guarantees\x12\x16\n" +
 	"\x06damage\x18\x19 \x01(\tR\x06damage\x12 \n" +
-	"\vprogressing\x182 \x01(\bR\vprogressing\"\xae\x01\n" +
+	"\vprogressing\x182 \x01(\bR\vprogressing\x120\n" +
+	"\x04raft\x183 \x01(\v2\x1c.cairn.cluster.v1.RaftStatusR\x04raft\"j\n" +
+	"\n" +
+	"RaftStatus\x12\x18\n" +
+	"\acluster\x18\x01 \x01(\x04R\acluster\x12\x16\n" +
+	"\x06member\x18\x02 \x01(\x04R\x06member\x12\x16\n" +
+	"\x06leader\x18\x03 \x01(\x04R\x06leader\x12\x12\n" +
+	"\x04term\x18\x04 \x01(\x04R\x04term\"\xae\x01\n" +
 	"\x0eFollowerStatus\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x1b\n" +
@@ -3266,7 +3350,7 @@ func file_api_clusterpb_shard_proto_rawDescGZIP() []byte {
 }
 
 var file_api_clusterpb_shard_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
 var file_api_clusterpb_shard_proto_goTypes = []any{
 	(BackupProblemKind)(0),            // 0: cairn.cluster.v1.BackupProblemKind
 	(ReshardState)(0),                 // 1: cairn.cluster.v1.ReshardState
@@ -3277,113 +3361,115 @@ var file_api_clusterpb_shard_proto_goTypes = []any{
 	(*Warning)(nil),                   // 6: cairn.cluster.v1.Warning
 	(*ShardStatus)(nil),               // 7: cairn.cluster.v1.ShardStatus
 	(*CopyStatus)(nil),                // 8: cairn.cluster.v1.CopyStatus
-	(*FollowerStatus)(nil),            // 9: cairn.cluster.v1.FollowerStatus
-	(*BackupStatus)(nil),              // 10: cairn.cluster.v1.BackupStatus
-	(*BackupProblem)(nil),             // 11: cairn.cluster.v1.BackupProblem
-	(*SplitShardRequest)(nil),         // 12: cairn.cluster.v1.SplitShardRequest
-	(*SplitShardResponse)(nil),        // 13: cairn.cluster.v1.SplitShardResponse
-	(*MergeShardsRequest)(nil),        // 14: cairn.cluster.v1.MergeShardsRequest
-	(*MergeShardsResponse)(nil),       // 15: cairn.cluster.v1.MergeShardsResponse
-	(*AwaitReshardRequest)(nil),       // 16: cairn.cluster.v1.AwaitReshardRequest
-	(*AwaitReshardResponse)(nil),      // 17: cairn.cluster.v1.AwaitReshardResponse
-	(*Reshard)(nil),                   // 18: cairn.cluster.v1.Reshard
-	(*BackUpShardRequest)(nil),        // 19: cairn.cluster.v1.BackUpShardRequest
-	(*BackUpShardResponse)(nil),       // 20: cairn.cluster.v1.BackUpShardResponse
-	(*ListBackupsRequest)(nil),        // 21: cairn.cluster.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),       // 22: cairn.cluster.v1.ListBackupsResponse
-	(*RebuildCopyRequest)(nil),        // 23: cairn.cluster.v1.RebuildCopyRequest
-	(*RebuildCopyResponse)(nil),       // 24: cairn.cluster.v1.RebuildCopyResponse
-	(*Kept)(nil),                      // 25: cairn.cluster.v1.Kept
-	(*ListKeptRequest)(nil),           // 26: cairn.cluster.v1.ListKeptRequest
-	(*ListKeptResponse)(nil),          // 27: cairn.cluster.v1.ListKeptResponse
-	(*DeleteKeptRequest)(nil),         // 28: cairn.cluster.v1.DeleteKeptRequest
-	(*DeleteKeptResponse)(nil),        // 29: cairn.cluster.v1.DeleteKeptResponse
-	(*ShardCopying)(nil),              // 30: cairn.cluster.v1.ShardCopying
-	(*ReplaceShardDataRequest)(nil),   // 31: cairn.cluster.v1.ReplaceShardDataRequest
-	(*ReplaceShardDataResponse)(nil),  // 32: cairn.cluster.v1.ReplaceShardDataResponse
-	(*OwnRequest)(nil),                // 33: cairn.cluster.v1.OwnRequest
-	(*OwnResponse)(nil),               // 34: cairn.cluster.v1.OwnResponse
-	(*OwnedSpan)(nil),                 // 35: cairn.cluster.v1.OwnedSpan
-	(*ListShardLoadRequest)(nil),      // 36: cairn.cluster.v1.ListShardLoadRequest
-	(*ListShardLoadResponse)(nil),     // 37: cairn.cluster.v1.ListShardLoadResponse
-	(*LoadBand)(nil),                  // 38: cairn.cluster.v1.LoadBand
-	(*LoadQuery)(nil),                 // 39: cairn.cluster.v1.LoadQuery
-	(*ListEventsRequest)(nil),         // 40: cairn.cluster.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),        // 41: cairn.cluster.v1.ListEventsResponse
-	nil,                               // 42: cairn.cluster.v1.ListKeptResponse.UnlistedEntry
-	nil,                               // 43: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	nil,                               // 44: cairn.cluster.v1.OwnRequest.RunningEntry
-	nil,                               // 45: cairn.cluster.v1.OwnRequest.LoadEntry
-	nil,                               // 46: cairn.cluster.v1.OwnRequest.FailuresEntry
-	nil,                               // 47: cairn.cluster.v1.OwnResponse.OwnedEntry
-	nil,                               // 48: cairn.cluster.v1.OwnResponse.LeasedEntry
-	nil,                               // 49: cairn.cluster.v1.OwnResponse.SpansEntry
-	nil,                               // 50: cairn.cluster.v1.ListEventsRequest.AfterEntry
-	nil,                               // 51: cairn.cluster.v1.ListEventsResponse.NextEntry
-	(*metapb.KeyspaceRecord)(nil),     // 52: cairn.meta.v1.KeyspaceRecord
-	(*metapb.StorageDescription)(nil), // 53: cairn.meta.v1.StorageDescription
-	(*metapb.RangeDescriptor)(nil),    // 54: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),      // 55: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),       // 56: cairn.meta.v1.ShardArchive
-	(*metapb.ShardGuarantees)(nil),    // 57: cairn.meta.v1.ShardGuarantees
-	(*metapb.ShardBackup)(nil),        // 58: cairn.meta.v1.ShardBackup
-	(*metapb.ShardCut)(nil),           // 59: cairn.meta.v1.ShardCut
-	(*metapb.KeptData)(nil),           // 60: cairn.meta.v1.KeptData
-	(*metapb.Operation)(nil),          // 61: cairn.meta.v1.Operation
-	(*Filter)(nil),                    // 62: cairn.event.v1.Filter
-	(*Event)(nil),                     // 63: cairn.event.v1.Event
+	(*RaftStatus)(nil),                // 9: cairn.cluster.v1.RaftStatus
+	(*FollowerStatus)(nil),            // 10: cairn.cluster.v1.FollowerStatus
+	(*BackupStatus)(nil),              // 11: cairn.cluster.v1.BackupStatus
+	(*BackupProblem)(nil),             // 12: cairn.cluster.v1.BackupProblem
+	(*SplitShardRequest)(nil),         // 13: cairn.cluster.v1.SplitShardRequest
+	(*SplitShardResponse)(nil),        // 14: cairn.cluster.v1.SplitShardResponse
+	(*MergeShardsRequest)(nil),        // 15: cairn.cluster.v1.MergeShardsRequest
+	(*MergeShardsResponse)(nil),       // 16: cairn.cluster.v1.MergeShardsResponse
+	(*AwaitReshardRequest)(nil),       // 17: cairn.cluster.v1.AwaitReshardRequest
+	(*AwaitReshardResponse)(nil),      // 18: cairn.cluster.v1.AwaitReshardResponse
+	(*Reshard)(nil),                   // 19: cairn.cluster.v1.Reshard
+	(*BackUpShardRequest)(nil),        // 20: cairn.cluster.v1.BackUpShardRequest
+	(*BackUpShardResponse)(nil),       // 21: cairn.cluster.v1.BackUpShardResponse
+	(*ListBackupsRequest)(nil),        // 22: cairn.cluster.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),       // 23: cairn.cluster.v1.ListBackupsResponse
+	(*RebuildCopyRequest)(nil),        // 24: cairn.cluster.v1.RebuildCopyRequest
+	(*RebuildCopyResponse)(nil),       // 25: cairn.cluster.v1.RebuildCopyResponse
+	(*Kept)(nil),                      // 26: cairn.cluster.v1.Kept
+	(*ListKeptRequest)(nil),           // 27: cairn.cluster.v1.ListKeptRequest
+	(*ListKeptResponse)(nil),          // 28: cairn.cluster.v1.ListKeptResponse
+	(*DeleteKeptRequest)(nil),         // 29: cairn.cluster.v1.DeleteKeptRequest
+	(*DeleteKeptResponse)(nil),        // 30: cairn.cluster.v1.DeleteKeptResponse
+	(*ShardCopying)(nil),              // 31: cairn.cluster.v1.ShardCopying
+	(*ReplaceShardDataRequest)(nil),   // 32: cairn.cluster.v1.ReplaceShardDataRequest
+	(*ReplaceShardDataResponse)(nil),  // 33: cairn.cluster.v1.ReplaceShardDataResponse
+	(*OwnRequest)(nil),                // 34: cairn.cluster.v1.OwnRequest
+	(*OwnResponse)(nil),               // 35: cairn.cluster.v1.OwnResponse
+	(*OwnedSpan)(nil),                 // 36: cairn.cluster.v1.OwnedSpan
+	(*ListShardLoadRequest)(nil),      // 37: cairn.cluster.v1.ListShardLoadRequest
+	(*ListShardLoadResponse)(nil),     // 38: cairn.cluster.v1.ListShardLoadResponse
+	(*LoadBand)(nil),                  // 39: cairn.cluster.v1.LoadBand
+	(*LoadQuery)(nil),                 // 40: cairn.cluster.v1.LoadQuery
+	(*ListEventsRequest)(nil),         // 41: cairn.cluster.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),        // 42: cairn.cluster.v1.ListEventsResponse
+	nil,                               // 43: cairn.cluster.v1.ListKeptResponse.UnlistedEntry
+	nil,                               // 44: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	nil,                               // 45: cairn.cluster.v1.OwnRequest.RunningEntry
+	nil,                               // 46: cairn.cluster.v1.OwnRequest.LoadEntry
+	nil,                               // 47: cairn.cluster.v1.OwnRequest.FailuresEntry
+	nil,                               // 48: cairn.cluster.v1.OwnResponse.OwnedEntry
+	nil,                               // 49: cairn.cluster.v1.OwnResponse.LeasedEntry
+	nil,                               // 50: cairn.cluster.v1.OwnResponse.SpansEntry
+	nil,                               // 51: cairn.cluster.v1.ListEventsRequest.AfterEntry
+	nil,                               // 52: cairn.cluster.v1.ListEventsResponse.NextEntry
+	(*metapb.KeyspaceRecord)(nil),     // 53: cairn.meta.v1.KeyspaceRecord
+	(*metapb.StorageDescription)(nil), // 54: cairn.meta.v1.StorageDescription
+	(*metapb.RangeDescriptor)(nil),    // 55: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),      // 56: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),       // 57: cairn.meta.v1.ShardArchive
+	(*metapb.ShardGuarantees)(nil),    // 58: cairn.meta.v1.ShardGuarantees
+	(*metapb.ShardBackup)(nil),        // 59: cairn.meta.v1.ShardBackup
+	(*metapb.ShardCut)(nil),           // 60: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),           // 61: cairn.meta.v1.KeptData
+	(*metapb.Operation)(nil),          // 62: cairn.meta.v1.Operation
+	(*Filter)(nil),                    // 63: cairn.event.v1.Filter
+	(*Event)(nil),                     // 64: cairn.event.v1.Event
 }
 var file_api_clusterpb_shard_proto_depIdxs = []int32{
 	4,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
 	7,  // 1: cairn.cluster.v1.ListShardsResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	52, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
+	53, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
 	5,  // 3: cairn.cluster.v1.ShardGroupStatus.agents:type_name -> cairn.cluster.v1.AgentStatus
-	11, // 4: cairn.cluster.v1.AgentStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
+	12, // 4: cairn.cluster.v1.AgentStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
 	6,  // 5: cairn.cluster.v1.AgentStatus.warnings:type_name -> cairn.cluster.v1.Warning
-	53, // 6: cairn.cluster.v1.AgentStatus.storage:type_name -> cairn.meta.v1.StorageDescription
-	54, // 7: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	54, // 6: cairn.cluster.v1.AgentStatus.storage:type_name -> cairn.meta.v1.StorageDescription
+	55, // 7: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	8,  // 8: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
-	55, // 9: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
-	9,  // 10: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
-	18, // 11: cairn.cluster.v1.CopyStatus.reshard:type_name -> cairn.cluster.v1.Reshard
-	56, // 12: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
-	10, // 13: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
-	11, // 14: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	57, // 15: cairn.cluster.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
-	58, // 16: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
-	0,  // 17: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
-	18, // 18: cairn.cluster.v1.SplitShardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	18, // 19: cairn.cluster.v1.MergeShardsResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	18, // 20: cairn.cluster.v1.AwaitReshardRequest.reshard:type_name -> cairn.cluster.v1.Reshard
-	18, // 21: cairn.cluster.v1.AwaitReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	59, // 22: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
-	1,  // 23: cairn.cluster.v1.Reshard.state:type_name -> cairn.cluster.v1.ReshardState
-	58, // 24: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
-	58, // 25: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	60, // 26: cairn.cluster.v1.Kept.data:type_name -> cairn.meta.v1.KeptData
-	25, // 27: cairn.cluster.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
-	42, // 28: cairn.cluster.v1.ListKeptResponse.unlisted:type_name -> cairn.cluster.v1.ListKeptResponse.UnlistedEntry
-	25, // 29: cairn.cluster.v1.DeleteKeptResponse.deleted:type_name -> cairn.cluster.v1.Kept
-	54, // 30: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	43, // 31: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	61, // 32: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
-	44, // 33: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
-	45, // 34: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
-	46, // 35: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
-	47, // 36: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
-	48, // 37: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
-	49, // 38: cairn.cluster.v1.OwnResponse.spans:type_name -> cairn.cluster.v1.OwnResponse.SpansEntry
-	38, // 39: cairn.cluster.v1.ListShardLoadResponse.bands:type_name -> cairn.cluster.v1.LoadBand
-	62, // 40: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
-	50, // 41: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
-	63, // 42: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
-	51, // 43: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
-	35, // 44: cairn.cluster.v1.OwnResponse.SpansEntry.value:type_name -> cairn.cluster.v1.OwnedSpan
-	45, // [45:45] is the sub-list for method output_type
-	45, // [45:45] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	56, // 9: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
+	10, // 10: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
+	19, // 11: cairn.cluster.v1.CopyStatus.reshard:type_name -> cairn.cluster.v1.Reshard
+	57, // 12: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	11, // 13: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
+	12, // 14: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
+	58, // 15: cairn.cluster.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
+	9,  // 16: cairn.cluster.v1.CopyStatus.raft:type_name -> cairn.cluster.v1.RaftStatus
+	59, // 17: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
+	0,  // 18: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
+	19, // 19: cairn.cluster.v1.SplitShardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	19, // 20: cairn.cluster.v1.MergeShardsResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	19, // 21: cairn.cluster.v1.AwaitReshardRequest.reshard:type_name -> cairn.cluster.v1.Reshard
+	19, // 22: cairn.cluster.v1.AwaitReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	60, // 23: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
+	1,  // 24: cairn.cluster.v1.Reshard.state:type_name -> cairn.cluster.v1.ReshardState
+	59, // 25: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
+	59, // 26: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	61, // 27: cairn.cluster.v1.Kept.data:type_name -> cairn.meta.v1.KeptData
+	26, // 28: cairn.cluster.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
+	43, // 29: cairn.cluster.v1.ListKeptResponse.unlisted:type_name -> cairn.cluster.v1.ListKeptResponse.UnlistedEntry
+	26, // 30: cairn.cluster.v1.DeleteKeptResponse.deleted:type_name -> cairn.cluster.v1.Kept
+	55, // 31: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 32: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	62, // 33: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
+	45, // 34: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
+	46, // 35: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
+	47, // 36: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
+	48, // 37: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
+	49, // 38: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
+	50, // 39: cairn.cluster.v1.OwnResponse.spans:type_name -> cairn.cluster.v1.OwnResponse.SpansEntry
+	39, // 40: cairn.cluster.v1.ListShardLoadResponse.bands:type_name -> cairn.cluster.v1.LoadBand
+	63, // 41: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
+	51, // 42: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
+	64, // 43: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
+	52, // 44: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
+	36, // 45: cairn.cluster.v1.OwnResponse.SpansEntry.value:type_name -> cairn.cluster.v1.OwnedSpan
+	46, // [46:46] is the sub-list for method output_type
+	46, // [46:46] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_shard_proto_init() }
@@ -3398,7 +3484,7 @@ func file_api_clusterpb_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_shard_proto_rawDesc), len(file_api_clusterpb_shard_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   50,
+			NumMessages:   51,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

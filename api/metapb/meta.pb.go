@@ -738,6 +738,7 @@ type Replica struct {
 	Kind          ReplicaKind            `protobuf:"varint,4,opt,name=kind,proto3,enum=cairn.meta.v1.ReplicaKind" json:"kind,omitempty"`
 	Sync          SyncState              `protobuf:"varint,5,opt,name=sync,proto3,enum=cairn.meta.v1.SyncState" json:"sync,omitempty"`
 	NeverLeads    bool                   `protobuf:"varint,6,opt,name=never_leads,json=neverLeads,proto3" json:"never_leads,omitempty"` // the policy never_lead excludes its node
+	MemberId      uint64                 `protobuf:"varint,7,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`       // the ID of its copy in the database's own Raft cluster; 0: replica_id
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -812,6 +813,13 @@ func (x *Replica) GetNeverLeads() bool {
 		return x.NeverLeads
 	}
 	return false
+}
+
+func (x *Replica) GetMemberId() uint64 {
+	if x != nil {
+		return x.MemberId
+	}
+	return 0
 }
 
 // RangeDescriptor describes a range: its span and its replicas. The authoritative copy is in the range's own replicated state. The generation
@@ -996,6 +1004,7 @@ type ShardSettings struct {
 	Origin        *ShardCut         `protobuf:"bytes,25,opt,name=origin,proto3" json:"origin,omitempty"`                            // split or merge that created the shard; unset for the first shards of a group
 	Unsettled     bool              `protobuf:"varint,26,opt,name=unsettled,proto3" json:"unsettled,omitempty"`                     // the shard has an origin, and no leader has confirmed yet that enough copies were cut
 	Rediscovery   *ShardRediscovery `protobuf:"bytes,40,opt,name=rediscovery,proto3" json:"rediscovery,omitempty"`                  // set if the shard, or one that it was cut from, was rediscovered after a restore
+	Raft          *ShardRaft        `protobuf:"bytes,41,opt,name=raft,proto3" json:"raft,omitempty"`                                // only with SHARD_ELECTION_DATABASE
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1191,6 +1200,74 @@ func (x *ShardSettings) GetRediscovery() *ShardRediscovery {
 	return nil
 }
 
+func (x *ShardSettings) GetRaft() *ShardRaft {
+	if x != nil {
+		return x.Raft
+	}
+	return nil
+}
+
+// ShardRaft tells how the database's own Raft cluster was founded, unless that is the cluster with which the shard was created.
+type ShardRaft struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cluster       uint64                 `protobuf:"varint,1,opt,name=cluster,proto3" json:"cluster,omitempty"`   // see shard.Identity
+	Survivor      uint64                 `protobuf:"varint,2,opt,name=survivor,proto3" json:"survivor,omitempty"` // the member that has founded the cluster from its data, in a recovery
+	Adopted       bool                   `protobuf:"varint,3,opt,name=adopted,proto3" json:"adopted,omitempty"`   // a rediscovery has found the cluster running
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardRaft) Reset() {
+	*x = ShardRaft{}
+	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardRaft) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardRaft) ProtoMessage() {}
+
+func (x *ShardRaft) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardRaft.ProtoReflect.Descriptor instead.
+func (*ShardRaft) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ShardRaft) GetCluster() uint64 {
+	if x != nil {
+		return x.Cluster
+	}
+	return 0
+}
+
+func (x *ShardRaft) GetSurvivor() uint64 {
+	if x != nil {
+		return x.Survivor
+	}
+	return 0
+}
+
+func (x *ShardRaft) GetAdopted() bool {
+	if x != nil {
+		return x.Adopted
+	}
+	return false
+}
+
 // ShardRediscovery is what the first election of a rediscovered shard needs to know.
 type ShardRediscovery struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1201,7 +1278,7 @@ type ShardRediscovery struct {
 
 func (x *ShardRediscovery) Reset() {
 	*x = ShardRediscovery{}
-	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	mi := &file_api_metapb_meta_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1213,7 +1290,7 @@ func (x *ShardRediscovery) String() string {
 func (*ShardRediscovery) ProtoMessage() {}
 
 func (x *ShardRediscovery) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	mi := &file_api_metapb_meta_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1226,7 +1303,7 @@ func (x *ShardRediscovery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRediscovery.ProtoReflect.Descriptor instead.
 func (*ShardRediscovery) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ShardRediscovery) GetHistory() uint64 {
@@ -1250,7 +1327,7 @@ type ShardFloor struct {
 
 func (x *ShardFloor) Reset() {
 	*x = ShardFloor{}
-	mi := &file_api_metapb_meta_proto_msgTypes[4]
+	mi := &file_api_metapb_meta_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1262,7 +1339,7 @@ func (x *ShardFloor) String() string {
 func (*ShardFloor) ProtoMessage() {}
 
 func (x *ShardFloor) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[4]
+	mi := &file_api_metapb_meta_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1275,7 +1352,7 @@ func (x *ShardFloor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardFloor.ProtoReflect.Descriptor instead.
 func (*ShardFloor) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ShardFloor) GetPosition() *ShardPosition {
@@ -1319,7 +1396,7 @@ type ShardCut struct {
 
 func (x *ShardCut) Reset() {
 	*x = ShardCut{}
-	mi := &file_api_metapb_meta_proto_msgTypes[5]
+	mi := &file_api_metapb_meta_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1331,7 +1408,7 @@ func (x *ShardCut) String() string {
 func (*ShardCut) ProtoMessage() {}
 
 func (x *ShardCut) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[5]
+	mi := &file_api_metapb_meta_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1344,7 +1421,7 @@ func (x *ShardCut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCut.ProtoReflect.Descriptor instead.
 func (*ShardCut) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ShardCut) GetFrom() []*ShardPart {
@@ -1389,7 +1466,7 @@ type ShardPart struct {
 
 func (x *ShardPart) Reset() {
 	*x = ShardPart{}
-	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	mi := &file_api_metapb_meta_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1401,7 +1478,7 @@ func (x *ShardPart) String() string {
 func (*ShardPart) ProtoMessage() {}
 
 func (x *ShardPart) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	mi := &file_api_metapb_meta_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1414,7 +1491,7 @@ func (x *ShardPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPart.ProtoReflect.Descriptor instead.
 func (*ShardPart) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ShardPart) GetId() uint32 {
@@ -1454,16 +1531,18 @@ func (x *ShardPart) GetRangeId() uint64 {
 
 // ShardCopy records, in the store of a node, that the node's storage holds data for a range. It outlives the replica until the storage has deleted the data.
 type ShardCopy struct {
-	state       protoimpl.MessageState `protogen:"open.v1"`
-	RangeId     uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	Group       string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	Shard       uint32                 `protobuf:"varint,3,opt,name=shard,proto3" json:"shard,omitempty"`
-	ReplicaId   uint64                 `protobuf:"varint,4,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`     // latest replica whose copy may have acknowledged writes; 0: the storage has only accepted an epoch
-	Lineage     uint64                 `protobuf:"varint,5,opt,name=lineage,proto3" json:"lineage,omitempty"`                          // to which the storage has switched
-	Replacement *ReplacementMark       `protobuf:"bytes,6,opt,name=replacement,proto3" json:"replacement,omitempty"`                   // for which the storage may have built data that it has neither switched to nor discarded
-	Recovery    uint64                 `protobuf:"varint,12,opt,name=recovery,proto3" json:"recovery,omitempty"`                       // latest RangeDescriptor.recovery under which the copy has led or followed
-	Stamp       uint64                 `protobuf:"fixed64,13,opt,name=stamp,proto3" json:"stamp,omitempty"`                            // latest shard.Stamp that the storage has reported for the copy; 0: none
-	RolledBack  bool                   `protobuf:"varint,14,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // the copy has shown an earlier stamp, and has not caught up with a leader since
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	RangeId      uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Group        string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	Shard        uint32                 `protobuf:"varint,3,opt,name=shard,proto3" json:"shard,omitempty"`
+	ReplicaId    uint64                 `protobuf:"varint,4,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`           // latest replica whose copy may have acknowledged writes; 0: the storage has only accepted an epoch
+	Lineage      uint64                 `protobuf:"varint,5,opt,name=lineage,proto3" json:"lineage,omitempty"`                                // to which the storage has switched
+	Replacement  *ReplacementMark       `protobuf:"bytes,6,opt,name=replacement,proto3" json:"replacement,omitempty"`                         // for which the storage may have built data that it has neither switched to nor discarded
+	Recovery     uint64                 `protobuf:"varint,12,opt,name=recovery,proto3" json:"recovery,omitempty"`                             // latest RangeDescriptor.recovery under which the copy has led or followed
+	Stamp        uint64                 `protobuf:"fixed64,13,opt,name=stamp,proto3" json:"stamp,omitempty"`                                  // latest shard.Stamp that the storage has reported for the copy; 0: none
+	RolledBack   bool                   `protobuf:"varint,14,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`       // the copy has shown an earlier stamp, and has not caught up with a leader since
+	MemberId     uint64                 `protobuf:"varint,15,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`             // latest member of the database's own Raft cluster that the storage was asked to start
+	MemberExists bool                   `protobuf:"varint,16,opt,name=member_exists,json=memberExists,proto3" json:"member_exists,omitempty"` // the storage has confirmed that member, so it is lost if it is missing
 	// Only for a shard of a partitioned group (see meta/shards/reshard):
 	KeyspaceId    uint64 `protobuf:"varint,7,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
 	Start         []byte `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
@@ -1476,7 +1555,7 @@ type ShardCopy struct {
 
 func (x *ShardCopy) Reset() {
 	*x = ShardCopy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[7]
+	mi := &file_api_metapb_meta_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1488,7 +1567,7 @@ func (x *ShardCopy) String() string {
 func (*ShardCopy) ProtoMessage() {}
 
 func (x *ShardCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[7]
+	mi := &file_api_metapb_meta_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1501,7 +1580,7 @@ func (x *ShardCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCopy.ProtoReflect.Descriptor instead.
 func (*ShardCopy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ShardCopy) GetRangeId() uint64 {
@@ -1567,6 +1646,20 @@ func (x *ShardCopy) GetRolledBack() bool {
 	return false
 }
 
+func (x *ShardCopy) GetMemberId() uint64 {
+	if x != nil {
+		return x.MemberId
+	}
+	return 0
+}
+
+func (x *ShardCopy) GetMemberExists() bool {
+	if x != nil {
+		return x.MemberExists
+	}
+	return false
+}
+
 func (x *ShardCopy) GetKeyspaceId() uint64 {
 	if x != nil {
 		return x.KeyspaceId
@@ -1617,7 +1710,7 @@ type KeptData struct {
 
 func (x *KeptData) Reset() {
 	*x = KeptData{}
-	mi := &file_api_metapb_meta_proto_msgTypes[8]
+	mi := &file_api_metapb_meta_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1629,7 +1722,7 @@ func (x *KeptData) String() string {
 func (*KeptData) ProtoMessage() {}
 
 func (x *KeptData) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[8]
+	mi := &file_api_metapb_meta_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1642,7 +1735,7 @@ func (x *KeptData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptData.ProtoReflect.Descriptor instead.
 func (*KeptData) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *KeptData) GetName() string {
@@ -1715,7 +1808,7 @@ type ShardLeader struct {
 
 func (x *ShardLeader) Reset() {
 	*x = ShardLeader{}
-	mi := &file_api_metapb_meta_proto_msgTypes[9]
+	mi := &file_api_metapb_meta_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1727,7 +1820,7 @@ func (x *ShardLeader) String() string {
 func (*ShardLeader) ProtoMessage() {}
 
 func (x *ShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[9]
+	mi := &file_api_metapb_meta_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1740,7 +1833,7 @@ func (x *ShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLeader.ProtoReflect.Descriptor instead.
 func (*ShardLeader) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ShardLeader) GetEpoch() uint64 {
@@ -1831,7 +1924,7 @@ type ShardPosition struct {
 
 func (x *ShardPosition) Reset() {
 	*x = ShardPosition{}
-	mi := &file_api_metapb_meta_proto_msgTypes[10]
+	mi := &file_api_metapb_meta_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1843,7 +1936,7 @@ func (x *ShardPosition) String() string {
 func (*ShardPosition) ProtoMessage() {}
 
 func (x *ShardPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[10]
+	mi := &file_api_metapb_meta_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1856,7 +1949,7 @@ func (x *ShardPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPosition.ProtoReflect.Descriptor instead.
 func (*ShardPosition) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ShardPosition) GetEpoch() uint64 {
@@ -1886,7 +1979,7 @@ type Frozen struct {
 
 func (x *Frozen) Reset() {
 	*x = Frozen{}
-	mi := &file_api_metapb_meta_proto_msgTypes[11]
+	mi := &file_api_metapb_meta_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1898,7 +1991,7 @@ func (x *Frozen) String() string {
 func (*Frozen) ProtoMessage() {}
 
 func (x *Frozen) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[11]
+	mi := &file_api_metapb_meta_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1911,7 +2004,7 @@ func (x *Frozen) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Frozen.ProtoReflect.Descriptor instead.
 func (*Frozen) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Frozen) GetIntoRangeId() uint64 {
@@ -1946,7 +2039,7 @@ type LocalityTier struct {
 
 func (x *LocalityTier) Reset() {
 	*x = LocalityTier{}
-	mi := &file_api_metapb_meta_proto_msgTypes[12]
+	mi := &file_api_metapb_meta_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1958,7 +2051,7 @@ func (x *LocalityTier) String() string {
 func (*LocalityTier) ProtoMessage() {}
 
 func (x *LocalityTier) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[12]
+	mi := &file_api_metapb_meta_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1971,7 +2064,7 @@ func (x *LocalityTier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalityTier.ProtoReflect.Descriptor instead.
 func (*LocalityTier) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *LocalityTier) GetKey() string {
@@ -2020,7 +2113,7 @@ type NodeRecord struct {
 
 func (x *NodeRecord) Reset() {
 	*x = NodeRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[13]
+	mi := &file_api_metapb_meta_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2032,7 +2125,7 @@ func (x *NodeRecord) String() string {
 func (*NodeRecord) ProtoMessage() {}
 
 func (x *NodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[13]
+	mi := &file_api_metapb_meta_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2045,7 +2138,7 @@ func (x *NodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRecord.ProtoReflect.Descriptor instead.
 func (*NodeRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{13}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *NodeRecord) GetNodeId() uint64 {
@@ -2220,7 +2313,7 @@ type StorageAgent struct {
 
 func (x *StorageAgent) Reset() {
 	*x = StorageAgent{}
-	mi := &file_api_metapb_meta_proto_msgTypes[14]
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2232,7 +2325,7 @@ func (x *StorageAgent) String() string {
 func (*StorageAgent) ProtoMessage() {}
 
 func (x *StorageAgent) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[14]
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2245,7 +2338,7 @@ func (x *StorageAgent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageAgent.ProtoReflect.Descriptor instead.
 func (*StorageAgent) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{14}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *StorageAgent) GetGroup() string {
@@ -2277,7 +2370,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2289,7 +2382,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2302,7 +2395,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Start) GetCount() uint64 {
@@ -2346,7 +2439,7 @@ type Lineage struct {
 
 func (x *Lineage) Reset() {
 	*x = Lineage{}
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2358,7 +2451,7 @@ func (x *Lineage) String() string {
 func (*Lineage) ProtoMessage() {}
 
 func (x *Lineage) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2371,7 +2464,7 @@ func (x *Lineage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lineage.ProtoReflect.Descriptor instead.
 func (*Lineage) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Lineage) GetCount() uint64 {
@@ -2420,7 +2513,7 @@ type NodeLoad struct {
 
 func (x *NodeLoad) Reset() {
 	*x = NodeLoad{}
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2432,7 +2525,7 @@ func (x *NodeLoad) String() string {
 func (*NodeLoad) ProtoMessage() {}
 
 func (x *NodeLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2445,7 +2538,7 @@ func (x *NodeLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeLoad.ProtoReflect.Descriptor instead.
 func (*NodeLoad) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *NodeLoad) GetReplicas() uint64 {
@@ -2580,7 +2673,7 @@ type HeartbeatRequest struct {
 
 func (x *HeartbeatRequest) Reset() {
 	*x = HeartbeatRequest{}
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2592,7 +2685,7 @@ func (x *HeartbeatRequest) String() string {
 func (*HeartbeatRequest) ProtoMessage() {}
 
 func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2605,7 +2698,7 @@ func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatRequest.ProtoReflect.Descriptor instead.
 func (*HeartbeatRequest) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *HeartbeatRequest) GetNodeId() uint64 {
@@ -2699,7 +2792,7 @@ type PeerReport struct {
 
 func (x *PeerReport) Reset() {
 	*x = PeerReport{}
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2711,7 +2804,7 @@ func (x *PeerReport) String() string {
 func (*PeerReport) ProtoMessage() {}
 
 func (x *PeerReport) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2724,7 +2817,7 @@ func (x *PeerReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReport.ProtoReflect.Descriptor instead.
 func (*PeerReport) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PeerReport) GetNodeId() uint64 {
@@ -2775,7 +2868,7 @@ type Failover struct {
 
 func (x *Failover) Reset() {
 	*x = Failover{}
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2787,7 +2880,7 @@ func (x *Failover) String() string {
 func (*Failover) ProtoMessage() {}
 
 func (x *Failover) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2800,7 +2893,7 @@ func (x *Failover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failover.ProtoReflect.Descriptor instead.
 func (*Failover) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Failover) GetNodeId() uint64 {
@@ -2845,7 +2938,7 @@ type HeartbeatResponse struct {
 
 func (x *HeartbeatResponse) Reset() {
 	*x = HeartbeatResponse{}
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2857,7 +2950,7 @@ func (x *HeartbeatResponse) String() string {
 func (*HeartbeatResponse) ProtoMessage() {}
 
 func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2870,7 +2963,7 @@ func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatResponse.ProtoReflect.Descriptor instead.
 func (*HeartbeatResponse) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *HeartbeatResponse) GetOwn() *NodeRecord {
@@ -2927,7 +3020,7 @@ type NodeHealth struct {
 
 func (x *NodeHealth) Reset() {
 	*x = NodeHealth{}
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2939,7 +3032,7 @@ func (x *NodeHealth) String() string {
 func (*NodeHealth) ProtoMessage() {}
 
 func (x *NodeHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2952,7 +3045,7 @@ func (x *NodeHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHealth.ProtoReflect.Descriptor instead.
 func (*NodeHealth) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *NodeHealth) GetNodeId() uint64 {
@@ -3038,7 +3131,7 @@ type Constraint struct {
 
 func (x *Constraint) Reset() {
 	*x = Constraint{}
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3050,7 +3143,7 @@ func (x *Constraint) String() string {
 func (*Constraint) ProtoMessage() {}
 
 func (x *Constraint) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3063,7 +3156,7 @@ func (x *Constraint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Constraint.ProtoReflect.Descriptor instead.
 func (*Constraint) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Constraint) GetKind() ConstraintKind {
@@ -3124,7 +3217,7 @@ type PlacementPolicy struct {
 
 func (x *PlacementPolicy) Reset() {
 	*x = PlacementPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3136,7 +3229,7 @@ func (x *PlacementPolicy) String() string {
 func (*PlacementPolicy) ProtoMessage() {}
 
 func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3149,7 +3242,7 @@ func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementPolicy.ProtoReflect.Descriptor instead.
 func (*PlacementPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PlacementPolicy) GetReplicas() uint32 {
@@ -3310,7 +3403,7 @@ type ClusterPolicy struct {
 
 func (x *ClusterPolicy) Reset() {
 	*x = ClusterPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3322,7 +3415,7 @@ func (x *ClusterPolicy) String() string {
 func (*ClusterPolicy) ProtoMessage() {}
 
 func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3335,7 +3428,7 @@ func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterPolicy.ProtoReflect.Descriptor instead.
 func (*ClusterPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ClusterPolicy) GetFailedAfterMillis() uint64 {
@@ -3469,7 +3562,7 @@ type PolicyRecord struct {
 
 func (x *PolicyRecord) Reset() {
 	*x = PolicyRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3481,7 +3574,7 @@ func (x *PolicyRecord) String() string {
 func (*PolicyRecord) ProtoMessage() {}
 
 func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3494,7 +3587,7 @@ func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyRecord.ProtoReflect.Descriptor instead.
 func (*PolicyRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PolicyRecord) GetKeyspaceId() uint64 {
@@ -3568,7 +3661,7 @@ type ShardPolicy struct {
 
 func (x *ShardPolicy) Reset() {
 	*x = ShardPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3580,7 +3673,7 @@ func (x *ShardPolicy) String() string {
 func (*ShardPolicy) ProtoMessage() {}
 
 func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3593,7 +3686,7 @@ func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPolicy.ProtoReflect.Descriptor instead.
 func (*ShardPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ShardPolicy) GetShard() uint32 {
@@ -3657,7 +3750,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3669,7 +3762,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3682,7 +3775,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Operation) GetOpId() uint64 {
@@ -3866,7 +3959,7 @@ type Explanation struct {
 
 func (x *Explanation) Reset() {
 	*x = Explanation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3878,7 +3971,7 @@ func (x *Explanation) String() string {
 func (*Explanation) ProtoMessage() {}
 
 func (x *Explanation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3891,7 +3984,7 @@ func (x *Explanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Explanation.ProtoReflect.Descriptor instead.
 func (*Explanation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Explanation) GetRange() *RangeDescriptor {
@@ -3986,7 +4079,7 @@ type SieveRule struct {
 
 func (x *SieveRule) Reset() {
 	*x = SieveRule{}
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3998,7 +4091,7 @@ func (x *SieveRule) String() string {
 func (*SieveRule) ProtoMessage() {}
 
 func (x *SieveRule) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4011,7 +4104,7 @@ func (x *SieveRule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SieveRule.ProtoReflect.Descriptor instead.
 func (*SieveRule) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SieveRule) GetName() string {
@@ -4057,7 +4150,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_api_metapb_meta_proto_msgTypes[31]
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4069,7 +4162,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[31]
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4082,7 +4175,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Candidate) GetNodeId() uint64 {
@@ -4144,7 +4237,7 @@ type KeyspaceRecord struct {
 
 func (x *KeyspaceRecord) Reset() {
 	*x = KeyspaceRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4156,7 +4249,7 @@ func (x *KeyspaceRecord) String() string {
 func (*KeyspaceRecord) ProtoMessage() {}
 
 func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4169,7 +4262,7 @@ func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceRecord.ProtoReflect.Descriptor instead.
 func (*KeyspaceRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *KeyspaceRecord) GetKeyspaceId() uint64 {
@@ -4241,7 +4334,7 @@ type Rediscovery struct {
 
 func (x *Rediscovery) Reset() {
 	*x = Rediscovery{}
-	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4253,7 +4346,7 @@ func (x *Rediscovery) String() string {
 func (*Rediscovery) ProtoMessage() {}
 
 func (x *Rediscovery) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4266,7 +4359,7 @@ func (x *Rediscovery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rediscovery.ProtoReflect.Descriptor instead.
 func (*Rediscovery) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Rediscovery) GetUnixMicros() int64 {
@@ -4301,7 +4394,7 @@ type FormerMachine struct {
 
 func (x *FormerMachine) Reset() {
 	*x = FormerMachine{}
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4313,7 +4406,7 @@ func (x *FormerMachine) String() string {
 func (*FormerMachine) ProtoMessage() {}
 
 func (x *FormerMachine) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4326,7 +4419,7 @@ func (x *FormerMachine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FormerMachine.ProtoReflect.Descriptor instead.
 func (*FormerMachine) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *FormerMachine) GetName() string {
@@ -4349,19 +4442,20 @@ type RestoredShard struct {
 	Id            uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	Start         []byte                 `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"` // only in a partitioned group, like end
 	End           []byte                 `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
-	Sticky        bool                   `protobuf:"varint,4,opt,name=sticky,proto3" json:"sticky,omitempty"`      // see RangeDescriptor
-	Recovery      uint64                 `protobuf:"varint,5,opt,name=recovery,proto3" json:"recovery,omitempty"`  // see RangeDescriptor
-	History       uint64                 `protobuf:"varint,6,opt,name=history,proto3" json:"history,omitempty"`    // see ShardLeader
-	Upstream      string                 `protobuf:"bytes,7,opt,name=upstream,proto3" json:"upstream,omitempty"`   // see ShardSettings
-	Nodes         []uint64               `protobuf:"varint,8,rep,packed,name=nodes,proto3" json:"nodes,omitempty"` // only in a plan: the nodes of the first voters
-	Lineage       uint64                 `protobuf:"varint,9,opt,name=lineage,proto3" json:"lineage,omitempty"`    // only in a plan: the ID of the ShardLineage of their copies, or 0
+	Sticky        bool                   `protobuf:"varint,4,opt,name=sticky,proto3" json:"sticky,omitempty"`           // see RangeDescriptor
+	Recovery      uint64                 `protobuf:"varint,5,opt,name=recovery,proto3" json:"recovery,omitempty"`       // see RangeDescriptor
+	History       uint64                 `protobuf:"varint,6,opt,name=history,proto3" json:"history,omitempty"`         // see ShardLeader
+	Upstream      string                 `protobuf:"bytes,7,opt,name=upstream,proto3" json:"upstream,omitempty"`        // see ShardSettings
+	Nodes         []uint64               `protobuf:"varint,8,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`      // only in a plan: the nodes of the first voters
+	Lineage       uint64                 `protobuf:"varint,9,opt,name=lineage,proto3" json:"lineage,omitempty"`         // only in a plan: the ID of the ShardLineage of their copies, or of their own Raft cluster, or 0
+	Members       []uint64               `protobuf:"varint,10,rep,packed,name=members,proto3" json:"members,omitempty"` // only in a plan: for each of the nodes, its member of that Raft cluster
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RestoredShard) Reset() {
 	*x = RestoredShard{}
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4373,7 +4467,7 @@ func (x *RestoredShard) String() string {
 func (*RestoredShard) ProtoMessage() {}
 
 func (x *RestoredShard) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4386,7 +4480,7 @@ func (x *RestoredShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoredShard.ProtoReflect.Descriptor instead.
 func (*RestoredShard) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RestoredShard) GetId() uint32 {
@@ -4452,6 +4546,13 @@ func (x *RestoredShard) GetLineage() uint64 {
 	return 0
 }
 
+func (x *RestoredShard) GetMembers() []uint64 {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
 // ShardGroup is a set of shards of a database. Unless the group is partitioned, shard i is the range from key i to i + 1, as big-endian 32-bit numbers.
 type ShardGroup struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -4473,7 +4574,7 @@ type ShardGroup struct {
 
 func (x *ShardGroup) Reset() {
 	*x = ShardGroup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4485,7 +4586,7 @@ func (x *ShardGroup) String() string {
 func (*ShardGroup) ProtoMessage() {}
 
 func (x *ShardGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4498,7 +4599,7 @@ func (x *ShardGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGroup.ProtoReflect.Descriptor instead.
 func (*ShardGroup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ShardGroup) GetShards() uint32 {
@@ -4588,7 +4689,7 @@ type ReplicaSet struct {
 
 func (x *ReplicaSet) Reset() {
 	*x = ReplicaSet{}
-	mi := &file_api_metapb_meta_proto_msgTypes[37]
+	mi := &file_api_metapb_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4600,7 +4701,7 @@ func (x *ReplicaSet) String() string {
 func (*ReplicaSet) ProtoMessage() {}
 
 func (x *ReplicaSet) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[37]
+	mi := &file_api_metapb_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4613,7 +4714,7 @@ func (x *ReplicaSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaSet.ProtoReflect.Descriptor instead.
 func (*ReplicaSet) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ReplicaSet) GetNodes() []uint64 {
@@ -4639,7 +4740,7 @@ type ShardBackup struct {
 
 func (x *ShardBackup) Reset() {
 	*x = ShardBackup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[38]
+	mi := &file_api_metapb_meta_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4651,7 +4752,7 @@ func (x *ShardBackup) String() string {
 func (*ShardBackup) ProtoMessage() {}
 
 func (x *ShardBackup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[38]
+	mi := &file_api_metapb_meta_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4664,7 +4765,7 @@ func (x *ShardBackup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardBackup.ProtoReflect.Descriptor instead.
 func (*ShardBackup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{38}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ShardBackup) GetName() string {
@@ -4730,7 +4831,7 @@ type ShardArchive struct {
 
 func (x *ShardArchive) Reset() {
 	*x = ShardArchive{}
-	mi := &file_api_metapb_meta_proto_msgTypes[39]
+	mi := &file_api_metapb_meta_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4742,7 +4843,7 @@ func (x *ShardArchive) String() string {
 func (*ShardArchive) ProtoMessage() {}
 
 func (x *ShardArchive) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[39]
+	mi := &file_api_metapb_meta_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4755,7 +4856,7 @@ func (x *ShardArchive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardArchive.ProtoReflect.Descriptor instead.
 func (*ShardArchive) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{39}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ShardArchive) GetRepository() string {
@@ -4808,7 +4909,7 @@ type StorageDescription struct {
 
 func (x *StorageDescription) Reset() {
 	*x = StorageDescription{}
-	mi := &file_api_metapb_meta_proto_msgTypes[40]
+	mi := &file_api_metapb_meta_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4820,7 +4921,7 @@ func (x *StorageDescription) String() string {
 func (*StorageDescription) ProtoMessage() {}
 
 func (x *StorageDescription) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[40]
+	mi := &file_api_metapb_meta_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4833,7 +4934,7 @@ func (x *StorageDescription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageDescription.ProtoReflect.Descriptor instead.
 func (*StorageDescription) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{40}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *StorageDescription) GetName() string {
@@ -4892,7 +4993,7 @@ type StorageTerms struct {
 
 func (x *StorageTerms) Reset() {
 	*x = StorageTerms{}
-	mi := &file_api_metapb_meta_proto_msgTypes[41]
+	mi := &file_api_metapb_meta_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4904,7 +5005,7 @@ func (x *StorageTerms) String() string {
 func (*StorageTerms) ProtoMessage() {}
 
 func (x *StorageTerms) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[41]
+	mi := &file_api_metapb_meta_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4917,7 +5018,7 @@ func (x *StorageTerms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageTerms.ProtoReflect.Descriptor instead.
 func (*StorageTerms) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{41}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *StorageTerms) GetLeader() string {
@@ -4966,7 +5067,7 @@ type ShardGuarantees struct {
 
 func (x *ShardGuarantees) Reset() {
 	*x = ShardGuarantees{}
-	mi := &file_api_metapb_meta_proto_msgTypes[42]
+	mi := &file_api_metapb_meta_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4978,7 +5079,7 @@ func (x *ShardGuarantees) String() string {
 func (*ShardGuarantees) ProtoMessage() {}
 
 func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[42]
+	mi := &file_api_metapb_meta_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4991,7 +5092,7 @@ func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGuarantees.ProtoReflect.Descriptor instead.
 func (*ShardGuarantees) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{42}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ShardGuarantees) GetFencing() ShardFencing {
@@ -5024,7 +5125,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[43]
+	mi := &file_api_metapb_meta_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5036,7 +5137,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[43]
+	mi := &file_api_metapb_meta_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5049,7 +5150,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{43}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -5112,7 +5213,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[44]
+	mi := &file_api_metapb_meta_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5124,7 +5225,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[44]
+	mi := &file_api_metapb_meta_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5137,7 +5238,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{44}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -5166,7 +5267,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[45]
+	mi := &file_api_metapb_meta_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5178,7 +5279,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[45]
+	mi := &file_api_metapb_meta_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5191,7 +5292,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{45}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -5219,7 +5320,7 @@ var File_api_metapb_meta_proto protoreflect.FileDescriptor
 
 const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
-	"\x15api/metapb/meta.proto\x12\rcairn.meta.v1\x1a\x1capi/metapb/replacement.proto\x1a\x18api/metapb/rollout.proto\x1a\x1aapi/metapb/scheduled.proto\x1a\x17api/metapb/vitals.proto\"\xf0\x01\n" +
+	"\x15api/metapb/meta.proto\x12\rcairn.meta.v1\x1a\x1capi/metapb/replacement.proto\x1a\x18api/metapb/rollout.proto\x1a\x1aapi/metapb/scheduled.proto\x1a\x17api/metapb/vitals.proto\"\x8d\x02\n" +
 	"\aReplica\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x17\n" +
@@ -5228,7 +5329,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x04kind\x18\x04 \x01(\x0e2\x1a.cairn.meta.v1.ReplicaKindR\x04kind\x12,\n" +
 	"\x04sync\x18\x05 \x01(\x0e2\x18.cairn.meta.v1.SyncStateR\x04sync\x12\x1f\n" +
 	"\vnever_leads\x18\x06 \x01(\bR\n" +
-	"neverLeads\"\xa0\x04\n" +
+	"neverLeads\x12\x1b\n" +
+	"\tmember_id\x18\a \x01(\x04R\bmemberId\"\xa0\x04\n" +
 	"\x0fRangeDescriptor\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1f\n" +
 	"\vkeyspace_id\x18\x02 \x01(\x04R\n" +
@@ -5249,7 +5351,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\x129\n" +
 	"\n" +
 	"conversion\x18\x0e \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
-	"conversion\"\x99\a\n" +
+	"conversion\"\xc7\a\n" +
 	"\rShardSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
@@ -5279,7 +5381,12 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"epochFloor\x12/\n" +
 	"\x06origin\x18\x19 \x01(\v2\x17.cairn.meta.v1.ShardCutR\x06origin\x12\x1c\n" +
 	"\tunsettled\x18\x1a \x01(\bR\tunsettled\x12A\n" +
-	"\vrediscovery\x18( \x01(\v2\x1f.cairn.meta.v1.ShardRediscoveryR\vrediscovery\",\n" +
+	"\vrediscovery\x18( \x01(\v2\x1f.cairn.meta.v1.ShardRediscoveryR\vrediscovery\x12,\n" +
+	"\x04raft\x18) \x01(\v2\x18.cairn.meta.v1.ShardRaftR\x04raft\"[\n" +
+	"\tShardRaft\x12\x18\n" +
+	"\acluster\x18\x01 \x01(\x04R\acluster\x12\x1a\n" +
+	"\bsurvivor\x18\x02 \x01(\x04R\bsurvivor\x12\x18\n" +
+	"\aadopted\x18\x03 \x01(\bR\aadopted\",\n" +
 	"\x10ShardRediscovery\x12\x18\n" +
 	"\ahistory\x18\x01 \x01(\x04R\ahistory\"\xca\x01\n" +
 	"\n" +
@@ -5300,7 +5407,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x03 \x01(\fR\x03end\x128\n" +
 	"\bposition\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x19\n" +
-	"\brange_id\x18\x05 \x01(\x04R\arangeId\"\x9d\x03\n" +
+	"\brange_id\x18\x05 \x01(\x04R\arangeId\"\xdf\x03\n" +
 	"\tShardCopy\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
@@ -5312,7 +5419,9 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\brecovery\x18\f \x01(\x04R\brecovery\x12\x14\n" +
 	"\x05stamp\x18\r \x01(\x06R\x05stamp\x12\x1f\n" +
 	"\vrolled_back\x18\x0e \x01(\bR\n" +
-	"rolledBack\x12\x1f\n" +
+	"rolledBack\x12\x1b\n" +
+	"\tmember_id\x18\x0f \x01(\x04R\bmemberId\x12#\n" +
+	"\rmember_exists\x18\x10 \x01(\bR\fmemberExists\x12\x1f\n" +
 	"\vkeyspace_id\x18\a \x01(\x04R\n" +
 	"keyspaceId\x12\x14\n" +
 	"\x05start\x18\b \x01(\fR\x05start\x12\x10\n" +
@@ -5621,7 +5730,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x06shards\x18\x03 \x03(\v2\x1c.cairn.meta.v1.RestoredShardR\x06shards\"?\n" +
 	"\rFormerMachine\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
-	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\xe1\x01\n" +
+	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\xfb\x01\n" +
 	"\rRestoredShard\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -5631,7 +5740,9 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\ahistory\x18\x06 \x01(\x04R\ahistory\x12\x1a\n" +
 	"\bupstream\x18\a \x01(\tR\bupstream\x12\x14\n" +
 	"\x05nodes\x18\b \x03(\x04R\x05nodes\x12\x18\n" +
-	"\alineage\x18\t \x01(\x04R\alineage\"\xae\x03\n" +
+	"\alineage\x18\t \x01(\x04R\alineage\x12\x18\n" +
+	"\amembers\x18\n" +
+	" \x03(\x04R\amembers\"\xae\x03\n" +
 	"\n" +
 	"ShardGroup\x12\x16\n" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\x12,\n" +
@@ -5787,7 +5898,7 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),           // 0: cairn.meta.v1.ReplicaRole
 	(ReplicaKind)(0),           // 1: cairn.meta.v1.ReplicaKind
@@ -5805,142 +5916,144 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*Replica)(nil),            // 13: cairn.meta.v1.Replica
 	(*RangeDescriptor)(nil),    // 14: cairn.meta.v1.RangeDescriptor
 	(*ShardSettings)(nil),      // 15: cairn.meta.v1.ShardSettings
-	(*ShardRediscovery)(nil),   // 16: cairn.meta.v1.ShardRediscovery
-	(*ShardFloor)(nil),         // 17: cairn.meta.v1.ShardFloor
-	(*ShardCut)(nil),           // 18: cairn.meta.v1.ShardCut
-	(*ShardPart)(nil),          // 19: cairn.meta.v1.ShardPart
-	(*ShardCopy)(nil),          // 20: cairn.meta.v1.ShardCopy
-	(*KeptData)(nil),           // 21: cairn.meta.v1.KeptData
-	(*ShardLeader)(nil),        // 22: cairn.meta.v1.ShardLeader
-	(*ShardPosition)(nil),      // 23: cairn.meta.v1.ShardPosition
-	(*Frozen)(nil),             // 24: cairn.meta.v1.Frozen
-	(*LocalityTier)(nil),       // 25: cairn.meta.v1.LocalityTier
-	(*NodeRecord)(nil),         // 26: cairn.meta.v1.NodeRecord
-	(*StorageAgent)(nil),       // 27: cairn.meta.v1.StorageAgent
-	(*Start)(nil),              // 28: cairn.meta.v1.Start
-	(*Lineage)(nil),            // 29: cairn.meta.v1.Lineage
-	(*NodeLoad)(nil),           // 30: cairn.meta.v1.NodeLoad
-	(*HeartbeatRequest)(nil),   // 31: cairn.meta.v1.HeartbeatRequest
-	(*PeerReport)(nil),         // 32: cairn.meta.v1.PeerReport
-	(*Failover)(nil),           // 33: cairn.meta.v1.Failover
-	(*HeartbeatResponse)(nil),  // 34: cairn.meta.v1.HeartbeatResponse
-	(*NodeHealth)(nil),         // 35: cairn.meta.v1.NodeHealth
-	(*Constraint)(nil),         // 36: cairn.meta.v1.Constraint
-	(*PlacementPolicy)(nil),    // 37: cairn.meta.v1.PlacementPolicy
-	(*ClusterPolicy)(nil),      // 38: cairn.meta.v1.ClusterPolicy
-	(*PolicyRecord)(nil),       // 39: cairn.meta.v1.PolicyRecord
-	(*ShardPolicy)(nil),        // 40: cairn.meta.v1.ShardPolicy
-	(*Operation)(nil),          // 41: cairn.meta.v1.Operation
-	(*Explanation)(nil),        // 42: cairn.meta.v1.Explanation
-	(*SieveRule)(nil),          // 43: cairn.meta.v1.SieveRule
-	(*Candidate)(nil),          // 44: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),     // 45: cairn.meta.v1.KeyspaceRecord
-	(*Rediscovery)(nil),        // 46: cairn.meta.v1.Rediscovery
-	(*FormerMachine)(nil),      // 47: cairn.meta.v1.FormerMachine
-	(*RestoredShard)(nil),      // 48: cairn.meta.v1.RestoredShard
-	(*ShardGroup)(nil),         // 49: cairn.meta.v1.ShardGroup
-	(*ReplicaSet)(nil),         // 50: cairn.meta.v1.ReplicaSet
-	(*ShardBackup)(nil),        // 51: cairn.meta.v1.ShardBackup
-	(*ShardArchive)(nil),       // 52: cairn.meta.v1.ShardArchive
-	(*StorageDescription)(nil), // 53: cairn.meta.v1.StorageDescription
-	(*StorageTerms)(nil),       // 54: cairn.meta.v1.StorageTerms
-	(*ShardGuarantees)(nil),    // 55: cairn.meta.v1.ShardGuarantees
-	(*StoreIdentity)(nil),      // 56: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),        // 57: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),        // 58: cairn.meta.v1.NodeAddress
-	nil,                        // 59: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
-	(*ReplacementMark)(nil),    // 60: cairn.meta.v1.ReplacementMark
-	(*ShardLineage)(nil),       // 61: cairn.meta.v1.ShardLineage
-	(*Pool)(nil),               // 62: cairn.meta.v1.Pool
-	(*StorageVitals)(nil),      // 63: cairn.meta.v1.StorageVitals
-	(*Traffic)(nil),            // 64: cairn.meta.v1.Traffic
-	(*NodeReport)(nil),         // 65: cairn.meta.v1.NodeReport
-	(*Targets)(nil),            // 66: cairn.meta.v1.Targets
-	(*Rollout)(nil),            // 67: cairn.meta.v1.Rollout
-	(*Replacement)(nil),        // 68: cairn.meta.v1.Replacement
-	(*Scheduled)(nil),          // 69: cairn.meta.v1.Scheduled
+	(*ShardRaft)(nil),          // 16: cairn.meta.v1.ShardRaft
+	(*ShardRediscovery)(nil),   // 17: cairn.meta.v1.ShardRediscovery
+	(*ShardFloor)(nil),         // 18: cairn.meta.v1.ShardFloor
+	(*ShardCut)(nil),           // 19: cairn.meta.v1.ShardCut
+	(*ShardPart)(nil),          // 20: cairn.meta.v1.ShardPart
+	(*ShardCopy)(nil),          // 21: cairn.meta.v1.ShardCopy
+	(*KeptData)(nil),           // 22: cairn.meta.v1.KeptData
+	(*ShardLeader)(nil),        // 23: cairn.meta.v1.ShardLeader
+	(*ShardPosition)(nil),      // 24: cairn.meta.v1.ShardPosition
+	(*Frozen)(nil),             // 25: cairn.meta.v1.Frozen
+	(*LocalityTier)(nil),       // 26: cairn.meta.v1.LocalityTier
+	(*NodeRecord)(nil),         // 27: cairn.meta.v1.NodeRecord
+	(*StorageAgent)(nil),       // 28: cairn.meta.v1.StorageAgent
+	(*Start)(nil),              // 29: cairn.meta.v1.Start
+	(*Lineage)(nil),            // 30: cairn.meta.v1.Lineage
+	(*NodeLoad)(nil),           // 31: cairn.meta.v1.NodeLoad
+	(*HeartbeatRequest)(nil),   // 32: cairn.meta.v1.HeartbeatRequest
+	(*PeerReport)(nil),         // 33: cairn.meta.v1.PeerReport
+	(*Failover)(nil),           // 34: cairn.meta.v1.Failover
+	(*HeartbeatResponse)(nil),  // 35: cairn.meta.v1.HeartbeatResponse
+	(*NodeHealth)(nil),         // 36: cairn.meta.v1.NodeHealth
+	(*Constraint)(nil),         // 37: cairn.meta.v1.Constraint
+	(*PlacementPolicy)(nil),    // 38: cairn.meta.v1.PlacementPolicy
+	(*ClusterPolicy)(nil),      // 39: cairn.meta.v1.ClusterPolicy
+	(*PolicyRecord)(nil),       // 40: cairn.meta.v1.PolicyRecord
+	(*ShardPolicy)(nil),        // 41: cairn.meta.v1.ShardPolicy
+	(*Operation)(nil),          // 42: cairn.meta.v1.Operation
+	(*Explanation)(nil),        // 43: cairn.meta.v1.Explanation
+	(*SieveRule)(nil),          // 44: cairn.meta.v1.SieveRule
+	(*Candidate)(nil),          // 45: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),     // 46: cairn.meta.v1.KeyspaceRecord
+	(*Rediscovery)(nil),        // 47: cairn.meta.v1.Rediscovery
+	(*FormerMachine)(nil),      // 48: cairn.meta.v1.FormerMachine
+	(*RestoredShard)(nil),      // 49: cairn.meta.v1.RestoredShard
+	(*ShardGroup)(nil),         // 50: cairn.meta.v1.ShardGroup
+	(*ReplicaSet)(nil),         // 51: cairn.meta.v1.ReplicaSet
+	(*ShardBackup)(nil),        // 52: cairn.meta.v1.ShardBackup
+	(*ShardArchive)(nil),       // 53: cairn.meta.v1.ShardArchive
+	(*StorageDescription)(nil), // 54: cairn.meta.v1.StorageDescription
+	(*StorageTerms)(nil),       // 55: cairn.meta.v1.StorageTerms
+	(*ShardGuarantees)(nil),    // 56: cairn.meta.v1.ShardGuarantees
+	(*StoreIdentity)(nil),      // 57: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),        // 58: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),        // 59: cairn.meta.v1.NodeAddress
+	nil,                        // 60: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	(*ReplacementMark)(nil),    // 61: cairn.meta.v1.ReplacementMark
+	(*ShardLineage)(nil),       // 62: cairn.meta.v1.ShardLineage
+	(*Pool)(nil),               // 63: cairn.meta.v1.Pool
+	(*StorageVitals)(nil),      // 64: cairn.meta.v1.StorageVitals
+	(*Traffic)(nil),            // 65: cairn.meta.v1.Traffic
+	(*NodeReport)(nil),         // 66: cairn.meta.v1.NodeReport
+	(*Targets)(nil),            // 67: cairn.meta.v1.Targets
+	(*Rollout)(nil),            // 68: cairn.meta.v1.Rollout
+	(*Replacement)(nil),        // 69: cairn.meta.v1.Replacement
+	(*Scheduled)(nil),          // 70: cairn.meta.v1.Scheduled
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
 	1,  // 1: cairn.meta.v1.Replica.kind:type_name -> cairn.meta.v1.ReplicaKind
 	2,  // 2: cairn.meta.v1.Replica.sync:type_name -> cairn.meta.v1.SyncState
 	13, // 3: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
-	24, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
-	22, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
+	25, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
+	23, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
 	15, // 6: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
 	3,  // 7: cairn.meta.v1.RangeDescriptor.conversion:type_name -> cairn.meta.v1.Conversion
 	11, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
-	23, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	17, // 11: cairn.meta.v1.ShardSettings.floor:type_name -> cairn.meta.v1.ShardFloor
-	60, // 12: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	61, // 13: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
+	24, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	18, // 11: cairn.meta.v1.ShardSettings.floor:type_name -> cairn.meta.v1.ShardFloor
+	61, // 12: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	62, // 13: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
 	4,  // 14: cairn.meta.v1.ShardSettings.partition:type_name -> cairn.meta.v1.ShardPartition
-	18, // 15: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
-	16, // 16: cairn.meta.v1.ShardSettings.rediscovery:type_name -> cairn.meta.v1.ShardRediscovery
-	23, // 17: cairn.meta.v1.ShardFloor.position:type_name -> cairn.meta.v1.ShardPosition
-	19, // 18: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
-	19, // 19: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
-	23, // 20: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
-	60, // 21: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	23, // 22: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
-	23, // 23: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
-	25, // 24: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
-	5,  // 25: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
-	28, // 26: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
-	27, // 27: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	62, // 28: cairn.meta.v1.NodeLoad.store:type_name -> cairn.meta.v1.Pool
-	63, // 29: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
-	64, // 30: cairn.meta.v1.NodeLoad.writes:type_name -> cairn.meta.v1.Traffic
-	30, // 31: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	32, // 32: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	65, // 33: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	33, // 34: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	26, // 35: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	35, // 36: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	66, // 37: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	30, // 38: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	32, // 39: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	33, // 40: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
-	6,  // 41: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	36, // 42: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	36, // 43: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	36, // 44: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
-	36, // 45: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
-	36, // 46: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
-	37, // 47: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	38, // 48: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	40, // 49: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	59, // 50: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
-	37, // 51: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	19, // 52: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
-	7,  // 53: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	8,  // 54: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	67, // 55: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	68, // 56: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
-	69, // 57: cairn.meta.v1.Operation.scheduled:type_name -> cairn.meta.v1.Scheduled
-	14, // 58: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 59: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	43, // 60: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	9,  // 61: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	14, // 62: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	49, // 63: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	46, // 64: cairn.meta.v1.KeyspaceRecord.rediscovery:type_name -> cairn.meta.v1.Rediscovery
-	47, // 65: cairn.meta.v1.Rediscovery.machines:type_name -> cairn.meta.v1.FormerMachine
-	48, // 66: cairn.meta.v1.Rediscovery.shards:type_name -> cairn.meta.v1.RestoredShard
-	11, // 67: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	10, // 68: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	4,  // 69: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	50, // 70: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
-	54, // 71: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
-	12, // 72: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
-	26, // 73: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	58, // 74: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	75, // [75:75] is the sub-list for method output_type
-	75, // [75:75] is the sub-list for method input_type
-	75, // [75:75] is the sub-list for extension type_name
-	75, // [75:75] is the sub-list for extension extendee
-	0,  // [0:75] is the sub-list for field type_name
+	19, // 15: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
+	17, // 16: cairn.meta.v1.ShardSettings.rediscovery:type_name -> cairn.meta.v1.ShardRediscovery
+	16, // 17: cairn.meta.v1.ShardSettings.raft:type_name -> cairn.meta.v1.ShardRaft
+	24, // 18: cairn.meta.v1.ShardFloor.position:type_name -> cairn.meta.v1.ShardPosition
+	20, // 19: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
+	20, // 20: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
+	24, // 21: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
+	61, // 22: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	24, // 23: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
+	24, // 24: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
+	26, // 25: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
+	5,  // 26: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
+	29, // 27: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
+	28, // 28: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
+	63, // 29: cairn.meta.v1.NodeLoad.store:type_name -> cairn.meta.v1.Pool
+	64, // 30: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
+	65, // 31: cairn.meta.v1.NodeLoad.writes:type_name -> cairn.meta.v1.Traffic
+	31, // 32: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	33, // 33: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	66, // 34: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	34, // 35: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	27, // 36: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	36, // 37: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	67, // 38: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	31, // 39: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	33, // 40: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	34, // 41: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	6,  // 42: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	37, // 43: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	37, // 44: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	37, // 45: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	37, // 46: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	37, // 47: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	38, // 48: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	39, // 49: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	41, // 50: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	60, // 51: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	38, // 52: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	20, // 53: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
+	7,  // 54: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	8,  // 55: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	68, // 56: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	69, // 57: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	70, // 58: cairn.meta.v1.Operation.scheduled:type_name -> cairn.meta.v1.Scheduled
+	14, // 59: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	45, // 60: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	44, // 61: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	9,  // 62: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	14, // 63: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	50, // 64: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	47, // 65: cairn.meta.v1.KeyspaceRecord.rediscovery:type_name -> cairn.meta.v1.Rediscovery
+	48, // 66: cairn.meta.v1.Rediscovery.machines:type_name -> cairn.meta.v1.FormerMachine
+	49, // 67: cairn.meta.v1.Rediscovery.shards:type_name -> cairn.meta.v1.RestoredShard
+	11, // 68: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	10, // 69: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	4,  // 70: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
+	51, // 71: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
+	55, // 72: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
+	12, // 73: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
+	27, // 74: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	59, // 75: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	76, // [76:76] is the sub-list for method output_type
+	76, // [76:76] is the sub-list for method input_type
+	76, // [76:76] is the sub-list for extension type_name
+	76, // [76:76] is the sub-list for extension extendee
+	0,  // [0:76] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -5952,14 +6065,14 @@ func file_api_metapb_meta_proto_init() {
 	file_api_metapb_rollout_proto_init()
 	file_api_metapb_scheduled_proto_init()
 	file_api_metapb_vitals_proto_init()
-	file_api_metapb_meta_proto_msgTypes[24].OneofWrappers = []any{}
+	file_api_metapb_meta_proto_msgTypes[25].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
 			NumEnums:      13,
-			NumMessages:   47,
+			NumMessages:   48,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -33,6 +33,7 @@ const (
 	FeatureVitals      = "vitals"
 	FeatureCheck       = "check"
 	FeatureDescribe    = "describe"
+	FeatureRaft        = "raft"
 	FeatureInSync      = string(shard.InSync)
 	FeatureUpstream    = string(shard.Upstream)
 	FeatureRecovery    = string(shard.Recovery)
@@ -183,8 +184,6 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 		Needs:             convertUses[string](s.Usage.Needs),
 		Guarantees:        EncodeGuarantees(s.Guarantees),
 		SetAside:          s.Divergence.SetAside,
-		Leader:            s.Election.Leader,
-		Term:              uint64(s.Election.Term),
 		Loss:              s.Divergence.Loss,
 		Reconciled:        uint64(s.Divergence.Reconciled),
 		FollowersOutdated: s.FollowersOutdated,
@@ -228,7 +227,6 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 			Loss:       s.GetLoss(),
 			Reconciled: shard.Epoch(s.GetReconciled()),
 		},
-		Election: shard.Election{Leader: s.GetLeader(), Term: shard.Epoch(s.GetTerm())},
 		Upstream: shard.UpstreamStatus{Running: s.GetUpstreamRunning(), ShutDown: s.GetUpstreamShutDown()},
 		Followers: ConvertAll(s.GetFollowers(), func(f *agentpb.Follower) shard.Follower {
 			return shard.Follower{
@@ -238,6 +236,16 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 			}
 		}),
 	}
+}
+
+// EncodeIDs encodes a list of shards.
+func EncodeIDs(ids []shard.ID) []uint32 {
+	return ConvertAll(ids, func(id shard.ID) uint32 { return uint32(id) })
+}
+
+// DecodeIDs reverses EncodeIDs.
+func DecodeIDs(ids []uint32) []shard.ID {
+	return ConvertAll(ids, func(id uint32) shard.ID { return shard.ID(id) })
 }
 
 // ConvertAll converts the elements of a slice.

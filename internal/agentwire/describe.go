@@ -13,7 +13,7 @@ func EncodeDescription(d shard.Description) *agentpb.Description {
 	return &agentpb.Description{
 		Name:          d.Name,
 		Acks:          ConvertAll(d.Acks, func(a shard.Acks) metapb.ShardAcks { return metapb.ShardAcks(a) }),
-		SelfElecting:  d.SelfElecting,
+		SingleLearner: d.SingleLearner,
 		FailoverAfter: uint64(d.FailoverAfter),
 		Title:         d.Title,
 		Terms:         EncodeTerms(d.Terms),
@@ -25,7 +25,7 @@ func DecodeDescription(d *agentpb.Description) shard.Description {
 	return shard.Description{
 		Name:          d.GetName(),
 		Acks:          ConvertAll(d.GetAcks(), func(a metapb.ShardAcks) shard.Acks { return shard.Acks(a) }),
-		SelfElecting:  d.GetSelfElecting(),
+		SingleLearner: d.GetSingleLearner(),
 		FailoverAfter: time.Duration(d.GetFailoverAfter()),
 		Title:         d.GetTitle(),
 		Terms:         decodeTerms(d.GetTerms()),

@@ -3410,6 +3410,8 @@ type ChangeShard struct {
 	PromotedReplica uint64                 `protobuf:"varint,9,opt,name=promoted_replica,json=promotedReplica,proto3" json:"promoted_replica,omitempty"` // with promoted_at: if set, the command is refused unless this replica is a voter
 	Replacement     *MarkReplacement       `protobuf:"bytes,10,opt,name=replacement,proto3" json:"replacement,omitempty"`                                // excludes the other fields
 	Floor           *RaiseFloor            `protobuf:"bytes,11,opt,name=floor,proto3" json:"floor,omitempty"`                                            // likewise
+	RenewMember     uint64                 `protobuf:"varint,12,opt,name=renew_member,json=renewMember,proto3" json:"renew_member,omitempty"`            // likewise: the replica of this member, if there is one, gets a new member ID
+	Recover         *RecoverMembers        `protobuf:"bytes,13,opt,name=recover,proto3" json:"recover,omitempty"`                                        // likewise
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -3507,6 +3509,82 @@ func (x *ChangeShard) GetFloor() *RaiseFloor {
 	return nil
 }
 
+func (x *ChangeShard) GetRenewMember() uint64 {
+	if x != nil {
+		return x.RenewMember
+	}
+	return 0
+}
+
+func (x *ChangeShard) GetRecover() *RecoverMembers {
+	if x != nil {
+		return x.Recover
+	}
+	return nil
+}
+
+// RecoverMembers lets one copy of a shard found a new Raft cluster of the database. It has no effect if the shard has had another leader or recovery since
+// the proposer has looked.
+type RecoverMembers struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Survivor      uint64                 `protobuf:"varint,1,opt,name=survivor,proto3" json:"survivor,omitempty"` // a replica
+	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Recovery      uint64                 `protobuf:"varint,3,opt,name=recovery,proto3" json:"recovery,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecoverMembers) Reset() {
+	*x = RecoverMembers{}
+	mi := &file_internal_kvpb_command_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecoverMembers) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecoverMembers) ProtoMessage() {}
+
+func (x *RecoverMembers) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_command_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecoverMembers.ProtoReflect.Descriptor instead.
+func (*RecoverMembers) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *RecoverMembers) GetSurvivor() uint64 {
+	if x != nil {
+		return x.Survivor
+	}
+	return 0
+}
+
+func (x *RecoverMembers) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *RecoverMembers) GetRecovery() uint64 {
+	if x != nil {
+		return x.Recovery
+	}
+	return 0
+}
+
 // RaiseFloor raises the floor of an asynchronous shard. It has no effect unless the epoch is open, and the position is above the present floor.
 type RaiseFloor struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
@@ -3519,7 +3597,7 @@ type RaiseFloor struct {
 
 func (x *RaiseFloor) Reset() {
 	*x = RaiseFloor{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[50]
+	mi := &file_internal_kvpb_command_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3531,7 +3609,7 @@ func (x *RaiseFloor) String() string {
 func (*RaiseFloor) ProtoMessage() {}
 
 func (x *RaiseFloor) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[50]
+	mi := &file_internal_kvpb_command_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3544,7 +3622,7 @@ func (x *RaiseFloor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseFloor.ProtoReflect.Descriptor instead.
 func (*RaiseFloor) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{50}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *RaiseFloor) GetEpoch() uint64 {
@@ -3581,7 +3659,7 @@ type MarkReplacement struct {
 
 func (x *MarkReplacement) Reset() {
 	*x = MarkReplacement{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[51]
+	mi := &file_internal_kvpb_command_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3593,7 +3671,7 @@ func (x *MarkReplacement) String() string {
 func (*MarkReplacement) ProtoMessage() {}
 
 func (x *MarkReplacement) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[51]
+	mi := &file_internal_kvpb_command_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3606,7 +3684,7 @@ func (x *MarkReplacement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkReplacement.ProtoReflect.Descriptor instead.
 func (*MarkReplacement) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{51}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *MarkReplacement) GetMark() *metapb.ReplacementMark {
@@ -3646,7 +3724,7 @@ type ChangeShardResponse struct {
 
 func (x *ChangeShardResponse) Reset() {
 	*x = ChangeShardResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[52]
+	mi := &file_internal_kvpb_command_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3658,7 +3736,7 @@ func (x *ChangeShardResponse) String() string {
 func (*ChangeShardResponse) ProtoMessage() {}
 
 func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[52]
+	mi := &file_internal_kvpb_command_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3671,7 +3749,7 @@ func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeShardResponse.ProtoReflect.Descriptor instead.
 func (*ChangeShardResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{52}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ChangeShardResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -3692,7 +3770,7 @@ type TxnID struct {
 
 func (x *TxnID) Reset() {
 	*x = TxnID{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[53]
+	mi := &file_internal_kvpb_command_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3704,7 +3782,7 @@ func (x *TxnID) String() string {
 func (*TxnID) ProtoMessage() {}
 
 func (x *TxnID) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[53]
+	mi := &file_internal_kvpb_command_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3717,7 +3795,7 @@ func (x *TxnID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnID.ProtoReflect.Descriptor instead.
 func (*TxnID) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{53}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *TxnID) GetNode() uint64 {
@@ -3757,7 +3835,7 @@ type TxnPrepare struct {
 
 func (x *TxnPrepare) Reset() {
 	*x = TxnPrepare{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[54]
+	mi := &file_internal_kvpb_command_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3769,7 +3847,7 @@ func (x *TxnPrepare) String() string {
 func (*TxnPrepare) ProtoMessage() {}
 
 func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[54]
+	mi := &file_internal_kvpb_command_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3782,7 +3860,7 @@ func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnPrepare.ProtoReflect.Descriptor instead.
 func (*TxnPrepare) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{54}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *TxnPrepare) GetId() *TxnID {
@@ -3868,7 +3946,7 @@ type TxnPrepareResponse struct {
 
 func (x *TxnPrepareResponse) Reset() {
 	*x = TxnPrepareResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[55]
+	mi := &file_internal_kvpb_command_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3880,7 +3958,7 @@ func (x *TxnPrepareResponse) String() string {
 func (*TxnPrepareResponse) ProtoMessage() {}
 
 func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[55]
+	mi := &file_internal_kvpb_command_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3893,7 +3971,7 @@ func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnPrepareResponse.ProtoReflect.Descriptor instead.
 func (*TxnPrepareResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{55}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *TxnPrepareResponse) GetCeiling() int64 {
@@ -3941,7 +4019,7 @@ type TxnRefusal struct {
 
 func (x *TxnRefusal) Reset() {
 	*x = TxnRefusal{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[56]
+	mi := &file_internal_kvpb_command_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3953,7 +4031,7 @@ func (x *TxnRefusal) String() string {
 func (*TxnRefusal) ProtoMessage() {}
 
 func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[56]
+	mi := &file_internal_kvpb_command_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3966,7 +4044,7 @@ func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRefusal.ProtoReflect.Descriptor instead.
 func (*TxnRefusal) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{56}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *TxnRefusal) GetOp() uint32 {
@@ -4003,7 +4081,7 @@ type TxnIntent struct {
 
 func (x *TxnIntent) Reset() {
 	*x = TxnIntent{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[57]
+	mi := &file_internal_kvpb_command_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4015,7 +4093,7 @@ func (x *TxnIntent) String() string {
 func (*TxnIntent) ProtoMessage() {}
 
 func (x *TxnIntent) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[57]
+	mi := &file_internal_kvpb_command_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4028,7 +4106,7 @@ func (x *TxnIntent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnIntent.ProtoReflect.Descriptor instead.
 func (*TxnIntent) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{57}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *TxnIntent) GetPrepare() *TxnPrepare {
@@ -4098,7 +4176,7 @@ type TxnLock struct {
 
 func (x *TxnLock) Reset() {
 	*x = TxnLock{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[58]
+	mi := &file_internal_kvpb_command_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4110,7 +4188,7 @@ func (x *TxnLock) String() string {
 func (*TxnLock) ProtoMessage() {}
 
 func (x *TxnLock) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[58]
+	mi := &file_internal_kvpb_command_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4123,7 +4201,7 @@ func (x *TxnLock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnLock.ProtoReflect.Descriptor instead.
 func (*TxnLock) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{58}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *TxnLock) GetStart() []byte {
@@ -4158,7 +4236,7 @@ type TxnOutcome struct {
 
 func (x *TxnOutcome) Reset() {
 	*x = TxnOutcome{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[59]
+	mi := &file_internal_kvpb_command_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4170,7 +4248,7 @@ func (x *TxnOutcome) String() string {
 func (*TxnOutcome) ProtoMessage() {}
 
 func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[59]
+	mi := &file_internal_kvpb_command_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4183,7 +4261,7 @@ func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnOutcome.ProtoReflect.Descriptor instead.
 func (*TxnOutcome) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{59}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *TxnOutcome) GetRevision() int64 {
@@ -4213,7 +4291,7 @@ type TxnResolve struct {
 
 func (x *TxnResolve) Reset() {
 	*x = TxnResolve{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[60]
+	mi := &file_internal_kvpb_command_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4225,7 +4303,7 @@ func (x *TxnResolve) String() string {
 func (*TxnResolve) ProtoMessage() {}
 
 func (x *TxnResolve) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[60]
+	mi := &file_internal_kvpb_command_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4238,7 +4316,7 @@ func (x *TxnResolve) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResolve.ProtoReflect.Descriptor instead.
 func (*TxnResolve) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{60}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *TxnResolve) GetId() *TxnID {
@@ -4282,7 +4360,7 @@ type TxnResolveResponse struct {
 
 func (x *TxnResolveResponse) Reset() {
 	*x = TxnResolveResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[61]
+	mi := &file_internal_kvpb_command_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4294,7 +4372,7 @@ func (x *TxnResolveResponse) String() string {
 func (*TxnResolveResponse) ProtoMessage() {}
 
 func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[61]
+	mi := &file_internal_kvpb_command_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4307,7 +4385,7 @@ func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResolveResponse.ProtoReflect.Descriptor instead.
 func (*TxnResolveResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{61}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *TxnResolveResponse) GetResolved() bool {
@@ -4349,7 +4427,7 @@ type TxnRecords struct {
 
 func (x *TxnRecords) Reset() {
 	*x = TxnRecords{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[62]
+	mi := &file_internal_kvpb_command_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4361,7 +4439,7 @@ func (x *TxnRecords) String() string {
 func (*TxnRecords) ProtoMessage() {}
 
 func (x *TxnRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[62]
+	mi := &file_internal_kvpb_command_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4374,7 +4452,7 @@ func (x *TxnRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRecords.ProtoReflect.Descriptor instead.
 func (*TxnRecords) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{62}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *TxnRecords) GetRecords() []*TxnResolve {
@@ -4395,7 +4473,7 @@ type TxnForget struct {
 
 func (x *TxnForget) Reset() {
 	*x = TxnForget{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[63]
+	mi := &file_internal_kvpb_command_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4407,7 +4485,7 @@ func (x *TxnForget) String() string {
 func (*TxnForget) ProtoMessage() {}
 
 func (x *TxnForget) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[63]
+	mi := &file_internal_kvpb_command_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4420,7 +4498,7 @@ func (x *TxnForget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnForget.ProtoReflect.Descriptor instead.
 func (*TxnForget) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{63}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *TxnForget) GetId() *TxnID {
@@ -4445,7 +4523,7 @@ type TxnForgetResponse struct {
 
 func (x *TxnForgetResponse) Reset() {
 	*x = TxnForgetResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[64]
+	mi := &file_internal_kvpb_command_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4457,7 +4535,7 @@ func (x *TxnForgetResponse) String() string {
 func (*TxnForgetResponse) ProtoMessage() {}
 
 func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[64]
+	mi := &file_internal_kvpb_command_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4470,7 +4548,7 @@ func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnForgetResponse.ProtoReflect.Descriptor instead.
 func (*TxnForgetResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{64}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{65}
 }
 
 // Convert takes the only range of a single keyspace to the next or previous stage of its conversion. It has no effect if the range is at that stage, and is
@@ -4484,7 +4562,7 @@ type Convert struct {
 
 func (x *Convert) Reset() {
 	*x = Convert{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[65]
+	mi := &file_internal_kvpb_command_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4496,7 +4574,7 @@ func (x *Convert) String() string {
 func (*Convert) ProtoMessage() {}
 
 func (x *Convert) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[65]
+	mi := &file_internal_kvpb_command_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4509,7 +4587,7 @@ func (x *Convert) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Convert.ProtoReflect.Descriptor instead.
 func (*Convert) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{65}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *Convert) GetTo() metapb.Conversion {
@@ -4528,7 +4606,7 @@ type ConvertResponse struct {
 
 func (x *ConvertResponse) Reset() {
 	*x = ConvertResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[66]
+	mi := &file_internal_kvpb_command_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4540,7 +4618,7 @@ func (x *ConvertResponse) String() string {
 func (*ConvertResponse) ProtoMessage() {}
 
 func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[66]
+	mi := &file_internal_kvpb_command_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4553,7 +4631,7 @@ func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConvertResponse.ProtoReflect.Descriptor instead.
 func (*ConvertResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{66}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ConvertResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -4804,7 +4882,7 @@ const file_internal_kvpb_command_proto_rawDesc = "" +
 	"min_copies\x18\x04 \x01(\rH\x00R\tminCopies\x88\x01\x01\x121\n" +
 	"\x04acks\x18\x05 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksH\x01R\x04acks\x88\x01\x01B\r\n" +
 	"\v_min_copiesB\a\n" +
-	"\x05_acks\"\xa0\x03\n" +
+	"\x05_acks\"\xfa\x03\n" +
 	"\vChangeShard\x12\x1b\n" +
 	"\x06paused\x18\x01 \x01(\bH\x00R\x06paused\x88\x01\x01\x12$\n" +
 	"\vaccept_loss\x18\x02 \x01(\bH\x01R\n" +
@@ -4817,10 +4895,16 @@ const file_internal_kvpb_command_proto_rawDesc = "" +
 	"\x10promoted_replica\x18\t \x01(\x04R\x0fpromotedReplica\x12>\n" +
 	"\vreplacement\x18\n" +
 	" \x01(\v2\x1c.cairn.kv.v1.MarkReplacementR\vreplacement\x12-\n" +
-	"\x05floor\x18\v \x01(\v2\x17.cairn.kv.v1.RaiseFloorR\x05floorB\t\n" +
+	"\x05floor\x18\v \x01(\v2\x17.cairn.kv.v1.RaiseFloorR\x05floor\x12!\n" +
+	"\frenew_member\x18\f \x01(\x04R\vrenewMember\x125\n" +
+	"\arecover\x18\r \x01(\v2\x1b.cairn.kv.v1.RecoverMembersR\arecoverB\t\n" +
 	"\a_pausedB\x0e\n" +
 	"\f_accept_lossB\b\n" +
-	"\x06_shard\"\x8c\x01\n" +
+	"\x06_shard\"^\n" +
+	"\x0eRecoverMembers\x12\x1a\n" +
+	"\bsurvivor\x18\x01 \x01(\x04R\bsurvivor\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x1a\n" +
+	"\brecovery\x18\x03 \x01(\x04R\brecovery\"\x8c\x01\n" +
 	"\n" +
 	"RaiseFloor\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x128\n" +
@@ -4926,7 +5010,7 @@ func file_internal_kvpb_command_proto_rawDescGZIP() []byte {
 }
 
 var file_internal_kvpb_command_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_internal_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
+var file_internal_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
 var file_internal_kvpb_command_proto_goTypes = []any{
 	(PrepareMode)(0),                    // 0: cairn.kv.v1.PrepareMode
 	(CompareResult)(0),                  // 1: cairn.kv.v1.CompareResult
@@ -4980,30 +5064,31 @@ var file_internal_kvpb_command_proto_goTypes = []any{
 	(*SetShardLeaderResponse)(nil),      // 49: cairn.kv.v1.SetShardLeaderResponse
 	(*ChangeCopies)(nil),                // 50: cairn.kv.v1.ChangeCopies
 	(*ChangeShard)(nil),                 // 51: cairn.kv.v1.ChangeShard
-	(*RaiseFloor)(nil),                  // 52: cairn.kv.v1.RaiseFloor
-	(*MarkReplacement)(nil),             // 53: cairn.kv.v1.MarkReplacement
-	(*ChangeShardResponse)(nil),         // 54: cairn.kv.v1.ChangeShardResponse
-	(*TxnID)(nil),                       // 55: cairn.kv.v1.TxnID
-	(*TxnPrepare)(nil),                  // 56: cairn.kv.v1.TxnPrepare
-	(*TxnPrepareResponse)(nil),          // 57: cairn.kv.v1.TxnPrepareResponse
-	(*TxnRefusal)(nil),                  // 58: cairn.kv.v1.TxnRefusal
-	(*TxnIntent)(nil),                   // 59: cairn.kv.v1.TxnIntent
-	(*TxnLock)(nil),                     // 60: cairn.kv.v1.TxnLock
-	(*TxnOutcome)(nil),                  // 61: cairn.kv.v1.TxnOutcome
-	(*TxnResolve)(nil),                  // 62: cairn.kv.v1.TxnResolve
-	(*TxnResolveResponse)(nil),          // 63: cairn.kv.v1.TxnResolveResponse
-	(*TxnRecords)(nil),                  // 64: cairn.kv.v1.TxnRecords
-	(*TxnForget)(nil),                   // 65: cairn.kv.v1.TxnForget
-	(*TxnForgetResponse)(nil),           // 66: cairn.kv.v1.TxnForgetResponse
-	(*Convert)(nil),                     // 67: cairn.kv.v1.Convert
-	(*ConvertResponse)(nil),             // 68: cairn.kv.v1.ConvertResponse
-	(*metapb.RangeDescriptor)(nil),      // 69: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),        // 70: cairn.meta.v1.ShardPosition
-	(*metapb.ShardLeader)(nil),          // 71: cairn.meta.v1.ShardLeader
-	(*metapb.Replica)(nil),              // 72: cairn.meta.v1.Replica
-	(metapb.ShardAcks)(0),               // 73: cairn.meta.v1.ShardAcks
-	(*metapb.ReplacementMark)(nil),      // 74: cairn.meta.v1.ReplacementMark
-	(metapb.Conversion)(0),              // 75: cairn.meta.v1.Conversion
+	(*RecoverMembers)(nil),              // 52: cairn.kv.v1.RecoverMembers
+	(*RaiseFloor)(nil),                  // 53: cairn.kv.v1.RaiseFloor
+	(*MarkReplacement)(nil),             // 54: cairn.kv.v1.MarkReplacement
+	(*ChangeShardResponse)(nil),         // 55: cairn.kv.v1.ChangeShardResponse
+	(*TxnID)(nil),                       // 56: cairn.kv.v1.TxnID
+	(*TxnPrepare)(nil),                  // 57: cairn.kv.v1.TxnPrepare
+	(*TxnPrepareResponse)(nil),          // 58: cairn.kv.v1.TxnPrepareResponse
+	(*TxnRefusal)(nil),                  // 59: cairn.kv.v1.TxnRefusal
+	(*TxnIntent)(nil),                   // 60: cairn.kv.v1.TxnIntent
+	(*TxnLock)(nil),                     // 61: cairn.kv.v1.TxnLock
+	(*TxnOutcome)(nil),                  // 62: cairn.kv.v1.TxnOutcome
+	(*TxnResolve)(nil),                  // 63: cairn.kv.v1.TxnResolve
+	(*TxnResolveResponse)(nil),          // 64: cairn.kv.v1.TxnResolveResponse
+	(*TxnRecords)(nil),                  // 65: cairn.kv.v1.TxnRecords
+	(*TxnForget)(nil),                   // 66: cairn.kv.v1.TxnForget
+	(*TxnForgetResponse)(nil),           // 67: cairn.kv.v1.TxnForgetResponse
+	(*Convert)(nil),                     // 68: cairn.kv.v1.Convert
+	(*ConvertResponse)(nil),             // 69: cairn.kv.v1.ConvertResponse
+	(*metapb.RangeDescriptor)(nil),      // 70: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),        // 71: cairn.meta.v1.ShardPosition
+	(*metapb.ShardLeader)(nil),          // 72: cairn.meta.v1.ShardLeader
+	(*metapb.Replica)(nil),              // 73: cairn.meta.v1.Replica
+	(metapb.ShardAcks)(0),               // 74: cairn.meta.v1.ShardAcks
+	(*metapb.ReplacementMark)(nil),      // 75: cairn.meta.v1.ReplacementMark
+	(metapb.Conversion)(0),              // 76: cairn.meta.v1.Conversion
 }
 var file_internal_kvpb_command_proto_depIdxs = []int32{
 	30, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
@@ -5026,32 +5111,32 @@ var file_internal_kvpb_command_proto_depIdxs = []int32{
 	5,  // 17: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
 	48, // 18: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
 	51, // 19: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
-	56, // 20: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
-	62, // 21: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
-	65, // 22: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
-	67, // 23: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
+	57, // 20: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
+	63, // 21: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
+	66, // 22: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
+	68, // 23: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
 	50, // 24: cairn.kv.v1.Command.change_copies:type_name -> cairn.kv.v1.ChangeCopies
 	3,  // 25: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
-	69, // 26: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 26: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	8,  // 27: cairn.kv.v1.Split.stop:type_name -> cairn.kv.v1.ShardStop
-	70, // 28: cairn.kv.v1.ShardStop.position:type_name -> cairn.meta.v1.ShardPosition
-	69, // 29: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	69, // 30: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	69, // 31: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	71, // 28: cairn.kv.v1.ShardStop.position:type_name -> cairn.meta.v1.ShardPosition
+	70, // 29: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 30: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 31: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
 	8,  // 32: cairn.kv.v1.Freeze.stop:type_name -> cairn.kv.v1.ShardStop
 	12, // 33: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
-	69, // 34: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 34: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	12, // 35: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
 	8,  // 36: cairn.kv.v1.Merge.stop:type_name -> cairn.kv.v1.ShardStop
-	69, // 37: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	69, // 38: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	69, // 39: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	69, // 40: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	69, // 41: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	69, // 42: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	69, // 43: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
-	69, // 44: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
-	69, // 45: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 37: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 38: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 39: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 40: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 41: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 42: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 43: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 44: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 45: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	32, // 46: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
 	38, // 47: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
 	33, // 48: cairn.kv.v1.LeaseRecord.expiry:type_name -> cairn.kv.v1.LeaseExpiry
@@ -5065,38 +5150,39 @@ var file_internal_kvpb_command_proto_depIdxs = []int32{
 	38, // 56: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
 	38, // 57: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
 	38, // 58: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
-	71, // 59: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
-	69, // 60: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	72, // 61: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
-	73, // 62: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
-	70, // 63: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	53, // 64: cairn.kv.v1.ChangeShard.replacement:type_name -> cairn.kv.v1.MarkReplacement
-	52, // 65: cairn.kv.v1.ChangeShard.floor:type_name -> cairn.kv.v1.RaiseFloor
-	70, // 66: cairn.kv.v1.RaiseFloor.position:type_name -> cairn.meta.v1.ShardPosition
-	74, // 67: cairn.kv.v1.MarkReplacement.mark:type_name -> cairn.meta.v1.ReplacementMark
-	69, // 68: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	55, // 69: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
-	46, // 70: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
-	0,  // 71: cairn.kv.v1.TxnPrepare.mode:type_name -> cairn.kv.v1.PrepareMode
-	1,  // 72: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
-	58, // 73: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
-	32, // 74: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	56, // 75: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
-	60, // 76: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
-	61, // 77: cairn.kv.v1.TxnIntent.outcome:type_name -> cairn.kv.v1.TxnOutcome
-	59, // 78: cairn.kv.v1.TxnIntent.others:type_name -> cairn.kv.v1.TxnIntent
-	55, // 79: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
-	61, // 80: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
-	61, // 81: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
-	62, // 82: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
-	55, // 83: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
-	75, // 84: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
-	69, // 85: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	86, // [86:86] is the sub-list for method output_type
-	86, // [86:86] is the sub-list for method input_type
-	86, // [86:86] is the sub-list for extension type_name
-	86, // [86:86] is the sub-list for extension extendee
-	0,  // [0:86] is the sub-list for field type_name
+	72, // 59: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
+	70, // 60: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // 61: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
+	74, // 62: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
+	71, // 63: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	54, // 64: cairn.kv.v1.ChangeShard.replacement:type_name -> cairn.kv.v1.MarkReplacement
+	53, // 65: cairn.kv.v1.ChangeShard.floor:type_name -> cairn.kv.v1.RaiseFloor
+	52, // 66: cairn.kv.v1.ChangeShard.recover:type_name -> cairn.kv.v1.RecoverMembers
+	71, // 67: cairn.kv.v1.RaiseFloor.position:type_name -> cairn.meta.v1.ShardPosition
+	75, // 68: cairn.kv.v1.MarkReplacement.mark:type_name -> cairn.meta.v1.ReplacementMark
+	70, // 69: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	56, // 70: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
+	46, // 71: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
+	0,  // 72: cairn.kv.v1.TxnPrepare.mode:type_name -> cairn.kv.v1.PrepareMode
+	1,  // 73: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
+	59, // 74: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
+	32, // 75: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	57, // 76: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
+	61, // 77: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
+	62, // 78: cairn.kv.v1.TxnIntent.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	60, // 79: cairn.kv.v1.TxnIntent.others:type_name -> cairn.kv.v1.TxnIntent
+	56, // 80: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
+	62, // 81: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	62, // 82: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
+	63, // 83: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
+	56, // 84: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
+	76, // 85: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
+	70, // 86: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	87, // [87:87] is the sub-list for method output_type
+	87, // [87:87] is the sub-list for method input_type
+	87, // [87:87] is the sub-list for extension type_name
+	87, // [87:87] is the sub-list for extension extendee
+	0,  // [0:87] is the sub-list for field type_name
 }
 
 func init() { file_internal_kvpb_command_proto_init() }
@@ -5147,7 +5233,7 @@ func file_internal_kvpb_command_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_kvpb_command_proto_rawDesc), len(file_internal_kvpb_command_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   67,
+			NumMessages:   68,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -2441,6 +2441,110 @@ func (*RequireCapabilityResponse) Descriptor() ([]byte, []int) {
 	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{48}
 }
 
+type RetireMemberRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Cluster       uint64                 `protobuf:"varint,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	Member        uint64                 `protobuf:"varint,3,opt,name=member,proto3" json:"member,omitempty"`
+	Lost          bool                   `protobuf:"varint,4,opt,name=lost,proto3" json:"lost,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RetireMemberRequest) Reset() {
+	*x = RetireMemberRequest{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RetireMemberRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RetireMemberRequest) ProtoMessage() {}
+
+func (x *RetireMemberRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RetireMemberRequest.ProtoReflect.Descriptor instead.
+func (*RetireMemberRequest) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *RetireMemberRequest) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *RetireMemberRequest) GetCluster() uint64 {
+	if x != nil {
+		return x.Cluster
+	}
+	return 0
+}
+
+func (x *RetireMemberRequest) GetMember() uint64 {
+	if x != nil {
+		return x.Member
+	}
+	return 0
+}
+
+func (x *RetireMemberRequest) GetLost() bool {
+	if x != nil {
+		return x.Lost
+	}
+	return false
+}
+
+type RetireMemberResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RetireMemberResponse) Reset() {
+	*x = RetireMemberResponse{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RetireMemberResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RetireMemberResponse) ProtoMessage() {}
+
+func (x *RetireMemberResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RetireMemberResponse.ProtoReflect.Descriptor instead.
+func (*RetireMemberResponse) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{50}
+}
+
 type ReadPositionRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -2451,7 +2555,7 @@ type ReadPositionRequest struct {
 
 func (x *ReadPositionRequest) Reset() {
 	*x = ReadPositionRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[49]
+	mi := &file_internal_nodepb_node_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2463,7 +2567,7 @@ func (x *ReadPositionRequest) String() string {
 func (*ReadPositionRequest) ProtoMessage() {}
 
 func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[49]
+	mi := &file_internal_nodepb_node_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2476,7 +2580,7 @@ func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPositionRequest.ProtoReflect.Descriptor instead.
 func (*ReadPositionRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{49}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ReadPositionRequest) GetRangeId() uint64 {
@@ -2504,7 +2608,7 @@ type ReadPositionResponse struct {
 
 func (x *ReadPositionResponse) Reset() {
 	*x = ReadPositionResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[50]
+	mi := &file_internal_nodepb_node_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2516,7 +2620,7 @@ func (x *ReadPositionResponse) String() string {
 func (*ReadPositionResponse) ProtoMessage() {}
 
 func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[50]
+	mi := &file_internal_nodepb_node_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2529,7 +2633,7 @@ func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPositionResponse.ProtoReflect.Descriptor instead.
 func (*ReadPositionResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{50}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ReadPositionResponse) GetPosition() *metapb.ShardPosition {
@@ -2566,7 +2670,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[51]
+	mi := &file_internal_nodepb_node_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2578,7 +2682,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[51]
+	mi := &file_internal_nodepb_node_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2591,7 +2695,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{51}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -2647,7 +2751,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[52]
+	mi := &file_internal_nodepb_node_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2659,7 +2763,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[52]
+	mi := &file_internal_nodepb_node_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2672,7 +2776,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{52}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -2756,7 +2860,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[53]
+	mi := &file_internal_nodepb_node_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2768,7 +2872,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[53]
+	mi := &file_internal_nodepb_node_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2781,7 +2885,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{53}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ReplaceRequest) GetRangeId() uint64 {
@@ -2814,7 +2918,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[54]
+	mi := &file_internal_nodepb_node_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2826,7 +2930,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[54]
+	mi := &file_internal_nodepb_node_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2839,7 +2943,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{54}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -2858,7 +2962,7 @@ type ListUnclaimedRequest struct {
 
 func (x *ListUnclaimedRequest) Reset() {
 	*x = ListUnclaimedRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[55]
+	mi := &file_internal_nodepb_node_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2870,7 +2974,7 @@ func (x *ListUnclaimedRequest) String() string {
 func (*ListUnclaimedRequest) ProtoMessage() {}
 
 func (x *ListUnclaimedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[55]
+	mi := &file_internal_nodepb_node_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2883,7 +2987,7 @@ func (x *ListUnclaimedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUnclaimedRequest.ProtoReflect.Descriptor instead.
 func (*ListUnclaimedRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{55}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ListUnclaimedRequest) GetGroup() string {
@@ -2902,7 +3006,7 @@ type ListUnclaimedResponse struct {
 
 func (x *ListUnclaimedResponse) Reset() {
 	*x = ListUnclaimedResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[56]
+	mi := &file_internal_nodepb_node_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2914,7 +3018,7 @@ func (x *ListUnclaimedResponse) String() string {
 func (*ListUnclaimedResponse) ProtoMessage() {}
 
 func (x *ListUnclaimedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[56]
+	mi := &file_internal_nodepb_node_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2927,7 +3031,7 @@ func (x *ListUnclaimedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUnclaimedResponse.ProtoReflect.Descriptor instead.
 func (*ListUnclaimedResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{56}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ListUnclaimedResponse) GetCopies() []*clusterpb.FoundCopy {
@@ -3095,7 +3199,13 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\n" +
 	"capability\x18\x02 \x01(\tR\n" +
 	"capability\"\x1b\n" +
-	"\x19RequireCapabilityResponse\"F\n" +
+	"\x19RequireCapabilityResponse\"v\n" +
+	"\x13RetireMemberRequest\x12\x19\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x18\n" +
+	"\acluster\x18\x02 \x01(\x04R\acluster\x12\x16\n" +
+	"\x06member\x18\x03 \x01(\x04R\x06member\x12\x12\n" +
+	"\x04lost\x18\x04 \x01(\bR\x04lost\"\x16\n" +
+	"\x14RetireMemberResponse\"F\n" +
 	"\x13ReadPositionRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\"\xa0\x01\n" +
@@ -3157,7 +3267,7 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
 	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
 	"\x06Reseal\x12\x1f.cairn.archive.v1.ResealRequest\x1a .cairn.archive.v1.ResealResponse\"\x05\u0083\x1c\x01\b\x12j\n" +
-	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\xd9\f\n" +
+	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\xb9\r\n" +
 	"\x06Shards\x12I\n" +
 	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12U\n" +
 	"\tCheckCopy\x12\x1f.cairn.node.v1.CheckCopyRequest\x1a .cairn.node.v1.CheckCopyResponse\"\x05\u0083\x1c\x01\b\x12a\n" +
@@ -3168,7 +3278,8 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\bListKept\x12\x1e.cairn.node.v1.ListKeptRequest\x1a\x1f.cairn.node.v1.ListKeptResponse\"\x05\u0083\x1c\x01\b\x12X\n" +
 	"\n" +
 	"DeleteKept\x12 .cairn.node.v1.DeleteKeptRequest\x1a!.cairn.node.v1.DeleteKeptResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
-	"\bLeaveSet\x12\x1e.cairn.node.v1.LeaveSetRequest\x1a\x1f.cairn.node.v1.LeaveSetResponse\"\x05\u0083\x1c\x01\b\x12X\n" +
+	"\bLeaveSet\x12\x1e.cairn.node.v1.LeaveSetRequest\x1a\x1f.cairn.node.v1.LeaveSetResponse\"\x05\u0083\x1c\x01\b\x12^\n" +
+	"\fRetireMember\x12\".cairn.node.v1.RetireMemberRequest\x1a#.cairn.node.v1.RetireMemberResponse\"\x05\u0083\x1c\x01\b\x12X\n" +
 	"\n" +
 	"OfferMerge\x12 .cairn.node.v1.OfferMergeRequest\x1a!.cairn.node.v1.OfferMergeResponse\"\x05\u0083\x1c\x01\b\x12^\n" +
 	"\fStartReshard\x12\".cairn.node.v1.StartReshardRequest\x1a#.cairn.node.v1.StartReshardResponse\"\x05\u0083\x1c\x01\b\x12[\n" +
@@ -3193,7 +3304,7 @@ func file_internal_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_internal_nodepb_node_proto_rawDescData
 }
 
-var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_internal_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -3244,152 +3355,156 @@ var file_internal_nodepb_node_proto_goTypes = []any{
 	(*OfferMergeResponse)(nil),            // 46: cairn.node.v1.OfferMergeResponse
 	(*RequireCapabilityRequest)(nil),      // 47: cairn.node.v1.RequireCapabilityRequest
 	(*RequireCapabilityResponse)(nil),     // 48: cairn.node.v1.RequireCapabilityResponse
-	(*ReadPositionRequest)(nil),           // 49: cairn.node.v1.ReadPositionRequest
-	(*ReadPositionResponse)(nil),          // 50: cairn.node.v1.ReadPositionResponse
-	(*FenceRequest)(nil),                  // 51: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),                 // 52: cairn.node.v1.FenceResponse
-	(*ReplaceRequest)(nil),                // 53: cairn.node.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),               // 54: cairn.node.v1.ReplaceResponse
-	(*ListUnclaimedRequest)(nil),          // 55: cairn.node.v1.ListUnclaimedRequest
-	(*ListUnclaimedResponse)(nil),         // 56: cairn.node.v1.ListUnclaimedResponse
-	nil,                                   // 57: cairn.node.v1.CheckCopyResponse.NeedsEntry
-	(*metapb.KeyspaceRecord)(nil),         // 58: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 59: cairn.meta.v1.RangeDescriptor
-	(*kvpb.Assignment)(nil),               // 60: cairn.range.v1.Assignment
-	(*kvpb.Verdicts)(nil),                 // 61: cairn.range.v1.Verdicts
-	(*metapb.Explanation)(nil),            // 62: cairn.meta.v1.Explanation
-	(*metapb.Condition)(nil),              // 63: cairn.meta.v1.Condition
-	(*metapb.ShardPosition)(nil),          // 64: cairn.meta.v1.ShardPosition
-	(*clusterpb.BackUpShardRequest)(nil),  // 65: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 66: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 67: cairn.meta.v1.ShardBackup
-	(*clusterpb.Kept)(nil),                // 68: cairn.cluster.v1.Kept
-	(*clusterpb.Reshard)(nil),             // 69: cairn.cluster.v1.Reshard
-	(*metapb.ShardCut)(nil),               // 70: cairn.meta.v1.ShardCut
-	(metapb.Effect)(0),                    // 71: cairn.meta.v1.Effect
-	(*metapb.Replacement)(nil),            // 72: cairn.meta.v1.Replacement
-	(*metapb.ReplacementProgress)(nil),    // 73: cairn.meta.v1.ReplacementProgress
-	(*clusterpb.FoundCopy)(nil),           // 74: cairn.recovery.v1.FoundCopy
-	(*metapb.HeartbeatRequest)(nil),       // 75: cairn.meta.v1.HeartbeatRequest
-	(*kvpb.ReportRequest)(nil),            // 76: cairn.range.v1.ReportRequest
-	(*kvpb.ReserveRequest)(nil),           // 77: cairn.range.v1.ReserveRequest
-	(*kvpb.QueryLeasesRequest)(nil),       // 78: cairn.range.v1.QueryLeasesRequest
-	(*kvpb.ChecksumRequest)(nil),          // 79: cairn.range.v1.ChecksumRequest
-	(*kvpb.ExportRequest)(nil),            // 80: cairn.archive.v1.ExportRequest
-	(*kvpb.ResealRequest)(nil),            // 81: cairn.archive.v1.ResealRequest
-	(*metapb.HeartbeatResponse)(nil),      // 82: cairn.meta.v1.HeartbeatResponse
-	(*kvpb.AssignResponse)(nil),           // 83: cairn.range.v1.AssignResponse
-	(*kvpb.ReportResponse)(nil),           // 84: cairn.range.v1.ReportResponse
-	(*kvpb.ReserveResponse)(nil),          // 85: cairn.range.v1.ReserveResponse
-	(*kvpb.QueryLeasesResponse)(nil),      // 86: cairn.range.v1.QueryLeasesResponse
-	(*kvpb.ChecksumResponse)(nil),         // 87: cairn.range.v1.ChecksumResponse
-	(*kvpb.ExportResponse)(nil),           // 88: cairn.archive.v1.ExportResponse
-	(*kvpb.ResealResponse)(nil),           // 89: cairn.archive.v1.ResealResponse
+	(*RetireMemberRequest)(nil),           // 49: cairn.node.v1.RetireMemberRequest
+	(*RetireMemberResponse)(nil),          // 50: cairn.node.v1.RetireMemberResponse
+	(*ReadPositionRequest)(nil),           // 51: cairn.node.v1.ReadPositionRequest
+	(*ReadPositionResponse)(nil),          // 52: cairn.node.v1.ReadPositionResponse
+	(*FenceRequest)(nil),                  // 53: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),                 // 54: cairn.node.v1.FenceResponse
+	(*ReplaceRequest)(nil),                // 55: cairn.node.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),               // 56: cairn.node.v1.ReplaceResponse
+	(*ListUnclaimedRequest)(nil),          // 57: cairn.node.v1.ListUnclaimedRequest
+	(*ListUnclaimedResponse)(nil),         // 58: cairn.node.v1.ListUnclaimedResponse
+	nil,                                   // 59: cairn.node.v1.CheckCopyResponse.NeedsEntry
+	(*metapb.KeyspaceRecord)(nil),         // 60: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 61: cairn.meta.v1.RangeDescriptor
+	(*kvpb.Assignment)(nil),               // 62: cairn.range.v1.Assignment
+	(*kvpb.Verdicts)(nil),                 // 63: cairn.range.v1.Verdicts
+	(*metapb.Explanation)(nil),            // 64: cairn.meta.v1.Explanation
+	(*metapb.Condition)(nil),              // 65: cairn.meta.v1.Condition
+	(*metapb.ShardPosition)(nil),          // 66: cairn.meta.v1.ShardPosition
+	(*clusterpb.BackUpShardRequest)(nil),  // 67: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 68: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 69: cairn.meta.v1.ShardBackup
+	(*clusterpb.Kept)(nil),                // 70: cairn.cluster.v1.Kept
+	(*clusterpb.Reshard)(nil),             // 71: cairn.cluster.v1.Reshard
+	(*metapb.ShardCut)(nil),               // 72: cairn.meta.v1.ShardCut
+	(metapb.Effect)(0),                    // 73: cairn.meta.v1.Effect
+	(*metapb.Replacement)(nil),            // 74: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 75: cairn.meta.v1.ReplacementProgress
+	(*clusterpb.FoundCopy)(nil),           // 76: cairn.recovery.v1.FoundCopy
+	(*metapb.HeartbeatRequest)(nil),       // 77: cairn.meta.v1.HeartbeatRequest
+	(*kvpb.ReportRequest)(nil),            // 78: cairn.range.v1.ReportRequest
+	(*kvpb.ReserveRequest)(nil),           // 79: cairn.range.v1.ReserveRequest
+	(*kvpb.QueryLeasesRequest)(nil),       // 80: cairn.range.v1.QueryLeasesRequest
+	(*kvpb.ChecksumRequest)(nil),          // 81: cairn.range.v1.ChecksumRequest
+	(*kvpb.ExportRequest)(nil),            // 82: cairn.archive.v1.ExportRequest
+	(*kvpb.ResealRequest)(nil),            // 83: cairn.archive.v1.ResealRequest
+	(*metapb.HeartbeatResponse)(nil),      // 84: cairn.meta.v1.HeartbeatResponse
+	(*kvpb.AssignResponse)(nil),           // 85: cairn.range.v1.AssignResponse
+	(*kvpb.ReportResponse)(nil),           // 86: cairn.range.v1.ReportResponse
+	(*kvpb.ReserveResponse)(nil),          // 87: cairn.range.v1.ReserveResponse
+	(*kvpb.QueryLeasesResponse)(nil),      // 88: cairn.range.v1.QueryLeasesResponse
+	(*kvpb.ChecksumResponse)(nil),         // 89: cairn.range.v1.ChecksumResponse
+	(*kvpb.ExportResponse)(nil),           // 90: cairn.archive.v1.ExportResponse
+	(*kvpb.ResealResponse)(nil),           // 91: cairn.archive.v1.ResealResponse
 }
 var file_internal_nodepb_node_proto_depIdxs = []int32{
-	58, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	59, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	61, // 4: cairn.node.v1.JudgeResponse.verdicts:type_name -> cairn.range.v1.Verdicts
-	59, // 5: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 6: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	60, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	61, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	63, // 4: cairn.node.v1.JudgeResponse.verdicts:type_name -> cairn.range.v1.Verdicts
+	61, // 5: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	64, // 6: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
 	19, // 7: cairn.node.v1.ReportDivergenceRequest.divergence:type_name -> cairn.node.v1.Divergence
-	59, // 8: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 8: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
 	19, // 9: cairn.node.v1.Divergences.divergences:type_name -> cairn.node.v1.Divergence
-	63, // 10: cairn.node.v1.CheckCopyResponse.of_storage:type_name -> cairn.meta.v1.Condition
-	63, // 11: cairn.node.v1.CheckCopyResponse.of_copy:type_name -> cairn.meta.v1.Condition
-	64, // 12: cairn.node.v1.CheckCopyResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	57, // 13: cairn.node.v1.CheckCopyResponse.needs:type_name -> cairn.node.v1.CheckCopyResponse.NeedsEntry
-	65, // 14: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	66, // 15: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	67, // 16: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	68, // 17: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
-	68, // 18: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
-	59, // 19: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
-	69, // 20: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	69, // 21: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	70, // 22: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	59, // 23: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	64, // 24: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	64, // 25: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	64, // 26: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	71, // 27: cairn.node.v1.FenceResponse.effect:type_name -> cairn.meta.v1.Effect
-	72, // 28: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	73, // 29: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	74, // 30: cairn.node.v1.ListUnclaimedResponse.copies:type_name -> cairn.recovery.v1.FoundCopy
+	65, // 10: cairn.node.v1.CheckCopyResponse.of_storage:type_name -> cairn.meta.v1.Condition
+	65, // 11: cairn.node.v1.CheckCopyResponse.of_copy:type_name -> cairn.meta.v1.Condition
+	66, // 12: cairn.node.v1.CheckCopyResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	59, // 13: cairn.node.v1.CheckCopyResponse.needs:type_name -> cairn.node.v1.CheckCopyResponse.NeedsEntry
+	67, // 14: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	68, // 15: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	69, // 16: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	70, // 17: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
+	70, // 18: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
+	61, // 19: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
+	71, // 20: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	71, // 21: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	72, // 22: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	61, // 23: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	66, // 24: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	66, // 25: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	66, // 26: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	73, // 27: cairn.node.v1.FenceResponse.effect:type_name -> cairn.meta.v1.Effect
+	74, // 28: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	75, // 29: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	76, // 30: cairn.node.v1.ListUnclaimedResponse.copies:type_name -> cairn.recovery.v1.FoundCopy
 	0,  // 31: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	75, // 32: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	77, // 32: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
 	2,  // 33: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
 	4,  // 34: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
 	6,  // 35: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
 	8,  // 36: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
 	10, // 37: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
 	12, // 38: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	76, // 39: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	77, // 40: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	78, // 39: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	79, // 40: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
 	15, // 41: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
 	13, // 42: cairn.node.v1.Scheduler.Judge:input_type -> cairn.node.v1.JudgeRequest
-	78, // 43: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	79, // 44: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	80, // 45: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	81, // 46: cairn.node.v1.Replicas.Reseal:input_type -> cairn.archive.v1.ResealRequest
+	80, // 43: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	81, // 44: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	82, // 45: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	83, // 46: cairn.node.v1.Replicas.Reseal:input_type -> cairn.archive.v1.ResealRequest
 	17, // 47: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
-	51, // 48: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	53, // 48: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
 	21, // 49: cairn.node.v1.Shards.CheckCopy:input_type -> cairn.node.v1.CheckCopyRequest
-	55, // 50: cairn.node.v1.Shards.ListUnclaimed:input_type -> cairn.node.v1.ListUnclaimedRequest
+	57, // 50: cairn.node.v1.Shards.ListUnclaimed:input_type -> cairn.node.v1.ListUnclaimedRequest
 	25, // 51: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
 	27, // 52: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
 	29, // 53: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
 	31, // 54: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
 	33, // 55: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
 	41, // 56: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	45, // 57: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
-	35, // 58: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
-	37, // 59: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
-	39, // 60: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
-	47, // 61: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	49, // 62: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
-	43, // 63: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
-	23, // 64: cairn.node.v1.Shards.ReadCopyRate:input_type -> cairn.node.v1.ReadCopyRateRequest
-	53, // 65: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 66: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	82, // 67: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 68: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 69: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 70: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 71: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 72: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	83, // 73: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	84, // 74: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	85, // 75: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	16, // 76: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	14, // 77: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
-	86, // 78: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	87, // 79: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	88, // 80: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	89, // 81: cairn.node.v1.Replicas.Reseal:output_type -> cairn.archive.v1.ResealResponse
-	18, // 82: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
-	52, // 83: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	22, // 84: cairn.node.v1.Shards.CheckCopy:output_type -> cairn.node.v1.CheckCopyResponse
-	56, // 85: cairn.node.v1.Shards.ListUnclaimed:output_type -> cairn.node.v1.ListUnclaimedResponse
-	26, // 86: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	28, // 87: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	30, // 88: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
-	32, // 89: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
-	34, // 90: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
-	42, // 91: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	46, // 92: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
-	36, // 93: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
-	38, // 94: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
-	40, // 95: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
-	48, // 96: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	50, // 97: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
-	44, // 98: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
-	24, // 99: cairn.node.v1.Shards.ReadCopyRate:output_type -> cairn.node.v1.ReadCopyRateResponse
-	54, // 100: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	66, // [66:101] is the sub-list for method output_type
-	31, // [31:66] is the sub-list for method input_type
+	49, // 57: cairn.node.v1.Shards.RetireMember:input_type -> cairn.node.v1.RetireMemberRequest
+	45, // 58: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	35, // 59: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
+	37, // 60: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
+	39, // 61: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
+	47, // 62: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	51, // 63: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
+	43, // 64: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
+	23, // 65: cairn.node.v1.Shards.ReadCopyRate:input_type -> cairn.node.v1.ReadCopyRateRequest
+	55, // 66: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 67: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	84, // 68: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 69: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 70: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 71: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 72: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 73: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	85, // 74: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	86, // 75: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	87, // 76: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	16, // 77: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	14, // 78: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
+	88, // 79: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	89, // 80: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	90, // 81: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	91, // 82: cairn.node.v1.Replicas.Reseal:output_type -> cairn.archive.v1.ResealResponse
+	18, // 83: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
+	54, // 84: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	22, // 85: cairn.node.v1.Shards.CheckCopy:output_type -> cairn.node.v1.CheckCopyResponse
+	58, // 86: cairn.node.v1.Shards.ListUnclaimed:output_type -> cairn.node.v1.ListUnclaimedResponse
+	26, // 87: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	28, // 88: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	30, // 89: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
+	32, // 90: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
+	34, // 91: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
+	42, // 92: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	50, // 93: cairn.node.v1.Shards.RetireMember:output_type -> cairn.node.v1.RetireMemberResponse
+	46, // 94: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	36, // 95: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
+	38, // 96: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
+	40, // 97: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
+	48, // 98: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	52, // 99: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
+	44, // 100: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
+	24, // 101: cairn.node.v1.Shards.ReadCopyRate:output_type -> cairn.node.v1.ReadCopyRateResponse
+	56, // 102: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	67, // [67:103] is the sub-list for method output_type
+	31, // [31:67] is the sub-list for method input_type
 	31, // [31:31] is the sub-list for extension type_name
 	31, // [31:31] is the sub-list for extension extendee
 	0,  // [0:31] is the sub-list for field type_name
@@ -3406,7 +3521,7 @@ func file_internal_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_nodepb_node_proto_rawDesc), len(file_internal_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   58,
+			NumMessages:   60,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -1046,6 +1046,7 @@ const (
 	Shards_ListKept_FullMethodName          = "/cairn.node.v1.Shards/ListKept"
 	Shards_DeleteKept_FullMethodName        = "/cairn.node.v1.Shards/DeleteKept"
 	Shards_LeaveSet_FullMethodName          = "/cairn.node.v1.Shards/LeaveSet"
+	Shards_RetireMember_FullMethodName      = "/cairn.node.v1.Shards/RetireMember"
 	Shards_OfferMerge_FullMethodName        = "/cairn.node.v1.Shards/OfferMerge"
 	Shards_StartReshard_FullMethodName      = "/cairn.node.v1.Shards/StartReshard"
 	Shards_PollReshard_FullMethodName       = "/cairn.node.v1.Shards/PollReshard"
@@ -1081,6 +1082,9 @@ type ShardsClient interface {
 	// LeaveSet asks the leader of a shard to remove the caller's copy from the in-sync set. The caller repeats it until
 	// it sees the result in the descriptor.
 	LeaveSet(ctx context.Context, in *LeaveSetRequest, opts ...grpc.CallOption) (*LeaveSetResponse, error)
+	// RetireMember asks the leader of a shard, whose database runs Raft itself, to give up a member. It fails until the member has a new ID, if it is lost,
+	// and otherwise until its removal has committed.
+	RetireMember(ctx context.Context, in *RetireMemberRequest, opts ...grpc.CallOption) (*RetireMemberResponse, error)
 	// OfferMerge asks the leader of a shard whether the caller may merge it with a cold neighbor, which the caller leads.
 	// It fails with the reason if not.
 	OfferMerge(ctx context.Context, in *OfferMergeRequest, opts ...grpc.CallOption) (*OfferMergeResponse, error)
@@ -1204,6 +1208,16 @@ func (c *shardsClient) LeaveSet(ctx context.Context, in *LeaveSetRequest, opts .
 	return out, nil
 }
 
+func (c *shardsClient) RetireMember(ctx context.Context, in *RetireMemberRequest, opts ...grpc.CallOption) (*RetireMemberResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RetireMemberResponse)
+	err := c.cc.Invoke(ctx, Shards_RetireMember_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *shardsClient) OfferMerge(ctx context.Context, in *OfferMergeRequest, opts ...grpc.CallOption) (*OfferMergeResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(OfferMergeResponse)
@@ -1318,6 +1332,9 @@ type ShardsServer interface {
 	// LeaveSet asks the leader of a shard to remove the caller's copy from the in-sync set. The caller repeats it until
 	// it sees the result in the descriptor.
 	LeaveSet(context.Context, *LeaveSetRequest) (*LeaveSetResponse, error)
+	// RetireMember asks the leader of a shard, whose database runs Raft itself, to give up a member. It fails until the member has a new ID, if it is lost,
+	// and otherwise until its removal has committed.
+	RetireMember(context.Context, *RetireMemberRequest) (*RetireMemberResponse, error)
 	// OfferMerge asks the leader of a shard whether the caller may merge it with a cold neighbor, which the caller leads.
 	// It fails with the reason if not.
 	OfferMerge(context.Context, *OfferMergeRequest) (*OfferMergeResponse, error)
@@ -1377,6 +1394,9 @@ func (UnimplementedShardsServer) DeleteKept(context.Context, *DeleteKeptRequest)
 }
 func (UnimplementedShardsServer) LeaveSet(context.Context, *LeaveSetRequest) (*LeaveSetResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method LeaveSet not implemented")
+}
+func (UnimplementedShardsServer) RetireMember(context.Context, *RetireMemberRequest) (*RetireMemberResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RetireMember not implemented")
 }
 func (UnimplementedShardsServer) OfferMerge(context.Context, *OfferMergeRequest) (*OfferMergeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method OfferMerge not implemented")
@@ -1588,6 +1608,24 @@ func _Shards_LeaveSet_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Shards_RetireMember_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RetireMemberRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).RetireMember(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_RetireMember_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).RetireMember(ctx, req.(*RetireMemberRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Shards_OfferMerge_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(OfferMergeRequest)
 	if err := dec(in); err != nil {
@@ -1792,6 +1830,10 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "LeaveSet",
 			Handler:    _Shards_LeaveSet_Handler,
+		},
+		{
+			MethodName: "RetireMember",
+			Handler:    _Shards_RetireMember_Handler,
 		},
 		{
 			MethodName: "OfferMerge",

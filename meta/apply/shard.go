@@ -28,6 +28,8 @@ func (p *pass) setShardLeader(c *kvpb.SetShardLeader) (cmdResult, error) {
 			p.id, next.GetEpoch(), current.GetEpoch()))
 	case next.Epoch == current.GetEpoch() && (current.Closed || next.ReplicaId != current.ReplicaId):
 		return refused(fmt.Errorf("%s: epoch %d is closed, or has a different leader", p.id, next.Epoch))
+	case desc.ModeOf(p.desc) == desc.ModeSelfElecting && proto.Equal(next, current): // two replicas may propose it
+		return refused(fmt.Errorf("%s: epoch %d is published already", p.id, next.Epoch))
 	case desc.Partitioned(p.desc) && c.ExpectedGeneration != p.desc.Generation: // it may be meant for a former shard
 		return refused(p.staleError())
 	case next.Epoch > current.GetEpoch() && desc.HasInSyncSet(p.desc):
@@ -130,6 +132,9 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 	if c.Shard != nil && *c.Shard != desc.ShardNumber(p.desc) { // the sender sees the successor in the response
 		return cmdResult{response: &kvpb.ChangeShardResponse{Descriptor_: p.desc}}, nil
 	}
+	if c.RenewMember != 0 || c.Recover != nil {
+		return p.changeMembers(c)
+	}
 	if c.Replacement != nil {
 		p.markReplacement(c.Replacement)
 	}
@@ -163,6 +168,23 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 	hasHistory := p.desc.ShardLeader != nil || next.PromotedAt != nil
 	if c.Fork && next.AcceptLoss && !next.Forked && hasHistory {
 		p.desc = desc.Fork(p.desc)
+	}
+	return cmdResult{response: &kvpb.ChangeShardResponse{Descriptor_: p.desc}}, nil
+}
+
+// changeMembers renews or recovers the members of a database that elects its own leaders.
+func (p *pass) changeMembers(c *kvpb.ChangeShard) (cmdResult, error) {
+	switch r := c.Recover; {
+	case desc.ModeOf(p.desc) != desc.ModeSelfElecting:
+		return refused(fmt.Errorf("%s: the database does not elect its own leaders", p.id))
+	case r == nil:
+		p.desc = desc.RenewMember(p.desc, c.RenewMember)
+	case r.Recovery == p.desc.Recovery && r.Epoch == p.desc.ShardLeader.GetEpoch():
+		next, err := desc.RecoverMembers(p.desc, base.ReplicaID(r.Survivor))
+		if err != nil {
+			return refused(fmt.Errorf("%s: %w", p.id, err))
+		}
+		p.desc = next
 	}
 	return cmdResult{response: &kvpb.ChangeShardResponse{Descriptor_: p.desc}}, nil
 }

@@ -43,6 +43,9 @@ func Recover(d *metapb.RangeDescriptor, node base.NodeID, end []byte) (*metapb.R
 		next.Shard.PromotedAt, next.Shard.MinCopies = nil, 0 // the surviving copy must lead, alone and with what it has
 		next.Shard.Unsettled, next.Shard.Forked, next.Shard.Floor = false, false, nil
 	}
+	if ModeOf(next) == ModeSelfElecting {
+		continueAlone(next, next.Replicas[0])
+	}
 	if mark := next.Shard.GetReplacement(); mark != nil && mark.State != Switched {
 		mark.State = Discarded
 	}

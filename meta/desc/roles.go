@@ -189,6 +189,9 @@ func traits(d *metapb.RangeDescriptor, r *metapb.Replica) (words []string) {
 	case HasInSyncSet(d):
 		words = append(words, "out")
 	}
+	if r.GetMemberId() != 0 {
+		words = append(words, fmt.Sprint("member=", r.MemberId))
+	}
 	if r.GetNeverLeads() {
 		words = append(words, "never-leads")
 	}

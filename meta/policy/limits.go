@@ -32,9 +32,6 @@ const (
 	// maxShardPolicies limits the shards of a group that have their own policy. They share one record, which every node
 	// reads periodically.
 	maxShardPolicies = 256
-	// minSelfElectingReplicas is the fewest members with which a database that elects its own leaders keeps its quorum
-	// while one of them is replaced.
-	minSelfElectingReplicas = 3
 	// policyPauseLatencyPermille is the default write latency, relative to the normal one, above which moves pause. The
 	// documentation promises it to operators.
 	policyPauseLatencyPermille = 2000

@@ -49,16 +49,16 @@ func CheckGroup(p *metapb.PlacementPolicy, g *metapb.ShardGroup) error {
 	case mode == desc.ModeSelfElecting && p != nil && p.FailoverAfterMillis != nil:
 		return malformed("failover_after does not apply to a database that elects its own leaders",
 			"configure that in the database, and reset the key with failover_after=default")
-	case mode == desc.ModeSelfElecting && p.GetReplicas() > 0 && p.GetReplicas() < minSelfElectingReplicas:
-		return malformed(fmt.Sprintf("a database that elects its own leaders needs at least %d replicas to keep its "+
-			"quorum during a move", minSelfElectingReplicas), "set replicas higher")
 	case mode == desc.ModeDataless && p.GetSplitBytes() != 0 && p.GetSplitBytes() != noLimit:
 		return malformed("split_size does not apply to a group without data",
 			"use split_load, and reset the key with split_size=default")
 	case key == "":
-	case mode == desc.ModeSelfElecting:
+	case mode == desc.ModeSelfElecting && len(p.NeverLead) > 0:
+		return malformed("never_lead does not apply to a database that elects its own leaders",
+			"state a preference with the key leaders")
+	case mode == desc.ModeSelfElecting && (p.Witnesses+p.MinCopies > 0 || len(p.WitnessConstraints) > 0):
 		return malformed(key+" does not apply to a database that elects its own leaders",
-			"configure that in the database")
+			"leave it out, because all voters of such a database have data")
 	case mode == desc.ModeDataless && backup.IsScheduled(p):
 		return malformed(key+" does not apply: a group without data has no backups", "leave the schedule out")
 	case mode == desc.ModeDataless && key != "never_lead":

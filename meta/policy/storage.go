@@ -21,6 +21,7 @@ const (
 	InSync   Feature = "in-sync"  // shard.InSync
 	Split    Feature = "split"    // shard.Splitter
 	Failover Feature = "failover" // Cairn elects the leaders
+	Learners Feature = "learners" // not shard.Description.SingleLearner
 )
 
 // need says that some keys have no effect without a feature.
@@ -37,6 +38,7 @@ var needs = []need{
 	{InSync, []string{"witnesses", "witness_constraints"}, "cannot keep an in-sync set"},
 	{Split, []string{"split_size", "split_load", "merge", "merge_after", "max_shards"}, "cannot split shards"},
 	{Failover, []string{"failover_after"}, "elects its own leaders"},
+	{Learners, []string{"observers", "observer_constraints"}, "allows only one learner, which moves need"},
 }
 
 // Ignored returns a sentence for each key that a group sets or inherits from the cluster, and that a storage without

@@ -94,11 +94,6 @@ type RediscoveryFacts struct {
 func Rediscover(f *RediscoveryFacts) (plan *clusterpb.RediscoverResponse, lastShard uint32) {
 	r := &rediscovery{RediscoveryFacts: f, plan: &clusterpb.RediscoverResponse{}, lastShard: f.LastShard}
 	r.mode = desc.GroupMode(f.Group.ShardGroup)
-	if r.mode == desc.ModeSelfElecting {
-		r.refuse("the database of %s keeps its own list of members, which Cairn cannot take over. Its data is "+
-			"untouched: save it with the database's tools, and load it into a new group", f.Group.Name)
-		return r.plan, r.lastShard
-	}
 	if r.mode != desc.ModeDataless {
 		r.checkMachines()
 	}
@@ -336,11 +331,23 @@ func (r *rediscovery) chooseVoters(s *clusterpb.FoundShard) {
 			leadership.PositionOf(b.Position).Compare(leadership.PositionOf(a.Position)),
 			cmp.Compare(a.NodeId, b.NodeId))
 	})
-	s.Shard.Nodes = nil
+	s.Shard.Nodes, s.Shard.Members = nil, nil
 	for _, c := range copies {
 		if !slices.Contains(s.Shard.Nodes, c.NodeId) && len(s.Shard.Nodes) < base.MaxReplicas {
 			s.Shard.Nodes = append(s.Shard.Nodes, c.NodeId)
+			r.adoptMember(s.Shard, c.Member)
 		}
+	}
+}
+
+// adoptMember lets the last of a shard's nodes keep its member of the database's own Raft cluster. So that cluster
+// continues as it is. If two copies claim the same ID, the second one joins as a new member.
+func (r *rediscovery) adoptMember(s *metapb.RestoredShard, member uint64) {
+	if slices.Contains(s.Members, member) {
+		member = 0
+	}
+	if r.mode == desc.ModeSelfElecting {
+		s.Members = append(s.Members, member)
 	}
 }
 
@@ -371,6 +378,8 @@ func (r *rediscovery) doubtAbout(s *clusterpb.FoundShard) string {
 		return "only older copies of its keys were found"
 	case len(whole) == 0:
 		return "no copy was found, so it would start empty"
+	case r.mode == desc.ModeSelfElecting: // without a majority of its members, it waits for cairn shard recover
+		return ""
 	case current == 0:
 		return "its newest copy is incomplete"
 	case countAtHighestPosition(whole) >= max(replicas+observers, 2): // a single copy may be a leftover

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // CreateKeyspace creates a keyspace.
@@ -89,7 +90,17 @@ func (s *Cluster) ChangeShard(
 	} else if req.DryRun {
 		return nil, status.Error(codes.InvalidArgument, "only a promotion has a dry run")
 	}
-	d, err := s.node.Parts().Keyspaces.ChangeShard(ctx, req)
+	change := s.node.Parts().Keyspaces.ChangeShard
+	if req.GetAcceptLoss() {
+		rec, err := s.shardGroup(ctx, req.Group)
+		if err != nil {
+			return nil, err
+		}
+		if desc.GroupMode(rec.ShardGroup) == desc.ModeSelfElecting {
+			change = s.recoverMembers
+		}
+	}
+	d, err := change(ctx, req)
 	return &clusterpb.ChangeShardResponse{Descriptor_: d}, err
 }
 

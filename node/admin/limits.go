@@ -16,6 +16,10 @@ const (
 	// the promotion is refused. They are asked every promotionPoll.
 	promotionGrace = 3 * time.Second
 	promotionPoll  = 100 * time.Millisecond // varies in [20 * time.Millisecond, time.Second]
+	// electionGrace is how long a database that elects its own leaders gets for an election, before a recovery takes
+	// its place. It allows for two rounds with the usual time-outs. The copies are asked every electionPoll.
+	electionGrace = 5 * time.Second
+	electionPoll  = 250 * time.Millisecond
 )
 
 // declarationWait is how long the creation of a group waits for an agent to declare the storage that the request names.

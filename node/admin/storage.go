@@ -69,7 +69,9 @@ func (s *Cluster) fitGroupToStorage(ctx context.Context, req *clusterpb.CreateKe
 		return err
 	}
 	agents := declaring(attached)
-	if req.Storage != "" && len(agents) > 0 {
+	// A database that elects its own leaders has only that mode, so the request need not name the storage.
+	selfElecting := desc.ModeSelfElecting.String()
+	if len(agents) > 0 && (req.Storage != "" || slices.Contains(agents[0].Storage.Modes, selfElecting)) {
 		desc.SetDefaultMode(req.ShardGroup, agents[0].Storage)
 	}
 	for _, a := range agents {

@@ -84,7 +84,7 @@ func TestPartitionedShardsAreFoundByID(t *testing.T) {
 	})
 	for flags, want := range map[string]string{
 		"key --shards 2": "starts with one shard",
-		"hash --shards 2 --replication self-electing": "needs leaders that Cairn elects",
+		"hash --shards 2 --replication self-electing": "cannot split its shards",
 		"hash --shards 1 --follow pg:5432":            "cannot split",
 	} {
 		c.wantOutput(want+".*\nexit [12]", "shard-group create orders --partition "+flags)

@@ -53,7 +53,8 @@ func checkGroup(req *clusterpb.CreateKeyspaceRequest) error {
 	case metapb.ShardPartition_name[int32(g.Partition)] == "":
 		return invalid("unknown value %d for partition", g.Partition)
 	case desc.PartitionedGroup(g) && mode == desc.ModeSelfElecting:
-		return invalid("--partition needs leaders that Cairn elects, because Cairn stops a leader to split its shard")
+		return invalid("a database that elects its own leaders cannot split its shards, because Cairn stops a leader " +
+			"for that: omit --partition, and create as many shards as the database will need")
 	case desc.PartitionedGroup(g) && g.Upstream != "":
 		return invalid("a group that follows a foreign primary cannot split: omit --partition or --follow")
 	case g.Partition == metapb.ShardPartition_SHARD_PARTITION_KEY && g.Shards > 1:

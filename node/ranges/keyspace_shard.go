@@ -66,3 +66,27 @@ func (m *Keyspaces) PromoteShard(
 	}
 	return resp.(*kvpb.ChangeShardResponse).Descriptor_, nil
 }
+
+// RecoverMembers lets the copy on a node found a new Raft cluster for a shard whose database elects its own leaders. d
+// is the descriptor by which the caller has chosen that node. RecoverMembers returns the descriptor afterwards.
+func (m *Keyspaces) RecoverMembers(
+	ctx context.Context, d *metapb.RangeDescriptor, survivor base.NodeID,
+) (*metapb.RangeDescriptor, error) {
+	cmd := &kvpb.Command{Body: &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{
+		Recover: &kvpb.RecoverMembers{
+			Survivor: desc.ReplicaOn(d, survivor).GetReplicaId(),
+			Epoch:    d.ShardLeader.GetEpoch(),
+			Recovery: d.Recovery,
+		},
+	}}}
+	resp, err := m.cfg.Cluster.Write(ctx, base.KeyspaceID(d.KeyspaceId), d.Start, cmd)
+	if err != nil {
+		return nil, err
+	}
+	next := resp.(*kvpb.ChangeShardResponse).Descriptor_
+	if next.Recovery == d.Recovery {
+		return nil, status.Errorf(codes.FailedPrecondition,
+			"%s has got a leader meanwhile: see cairn shard show %[1]s", desc.ShardName(d))
+	}
+	return next, nil
+}

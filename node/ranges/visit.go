@@ -200,7 +200,7 @@ func (c *Controller) reportReplicas(st *raftgroup.Status, seen change.Observed, 
 	if d.Shard != nil {
 		states.Stuck = c.shards.Stuck(d, seen.Lagging)
 	}
-	states.NotServing = seen.Blocked != "" && seen.Blocked != desc.ShardPaused
+	states.NotServing = seen.Blocked != "" && seen.Blocked != desc.ShardPaused && seen.Blocked != desc.MembersChanging
 	// No event reports that the leader stops declining a node, or that its storage answers again. So these ranges are
 	// polled too.
 	c.setLagging(st.Range, len(states.Behind)+len(states.Declined) > 0 || states.NotServing)

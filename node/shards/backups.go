@@ -187,7 +187,7 @@ func (bk *backups) backUp(ctx context.Context, r *backupRunner, job *backup.Job)
 	c.host.observer.OnShardBackingUp(c.id, true)
 	defer c.host.observer.OnShardBackingUp(c.id, false)
 	record("the %s backup has started", backup.KindName(job.Incremental))
-	err := c.group.Storage.(shard.Archiver).BackUp(ctx, c.shard, shard.Epoch(r.epoch), job.Incremental)
+	err := c.group.database().(shard.Archiver).BackUp(ctx, c.shard, shard.Epoch(r.epoch), job.Incremental)
 	if err != nil {
 		sleep(ctx, backupEpochGrace)
 	}
@@ -227,7 +227,7 @@ func (bk *backups) list(ctx context.Context) ([]*metapb.ShardBackup, error) {
 	defer slots.Release(1)
 	ctx, cancel := c.group.withStallTimeout(ctx, listBackupsTimeout, c.shard)
 	defer cancel()
-	backups, err := c.group.Storage.(shard.Archiver).ListBackups(ctx, c.shard)
+	backups, err := c.group.database().(shard.Archiver).ListBackups(ctx, c.shard)
 	return agentwire.ConvertAll(backups, agentwire.EncodeBackup), stall.Explain(ctx, err)
 }
 
@@ -241,7 +241,7 @@ func (bk *backups) readRepository(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	if _, ok := c.group.Storage.(shard.Archiver); !ok || len(all) == 0 || repositoryOf(&all[0]) == "" {
+	if _, ok := c.group.database().(shard.Archiver); !ok || len(all) == 0 || repositoryOf(&all[0]) == "" {
 		return "", errNoRepository
 	}
 	return repositoryOf(&all[0]), nil

@@ -38,6 +38,9 @@ func (c *copyState) checkCapabilities(d *metapb.RangeDescriptor) error {
 	if a := c.group.agent; a != nil && !a.Attached() {
 		return agentclient.ErrDetached
 	}
+	if desc.ModeOf(d) == desc.ModeSelfElecting && c.group.raft() == nil {
+		return errNotRaft
+	}
 	return desc.CheckStorageMode(c.group.description(), desc.ModeOf(d))
 }
 

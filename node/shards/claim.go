@@ -222,6 +222,20 @@ func (cl *claim) mayHaveAcked(replica base.ReplicaID) bool {
 	return cl.record.GetReplicaId() == uint64(replica) && !cl.creating
 }
 
+// markStarting records that the storage is about to start a member of the database's Raft. The claim is locked.
+func (cl *claim) markStarting(member uint64) error {
+	if cl.record.GetMemberId() == member {
+		return nil
+	}
+	cl.copy.updateUnlessRestarted(func() { cl.creating = true })
+	return cl.update(func(r *metapb.ShardCopy) { r.MemberId, r.MemberExists = member, false })
+}
+
+// markStarted records that the storage has the member of markStarting. The claim is locked.
+func (cl *claim) markStarted() error {
+	return cl.update(func(r *metapb.ShardCopy) { r.MemberExists = true })
+}
+
 // endCreation records that the copy is no longer being created. copy.mu is held.
 func (cl *claim) endCreation() { cl.creating = false }
 

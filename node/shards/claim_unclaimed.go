@@ -25,7 +25,7 @@ func (cl *claim) checkUnclaimed(ctx context.Context) error {
 	if !cl.registry.mayHaveUnclaimed(c.groupName, cl.conflictsWith) {
 		return nil
 	}
-	all, err := c.group.Storage.Status(ctx)
+	all, err := c.group.status(ctx)
 	if err != nil {
 		return err
 	}
@@ -50,7 +50,7 @@ func (cl *claim) setLateSurvivorAside(ctx context.Context, d *metapb.RangeDescri
 	if cl.stored() != nil || d.Shard.Rediscovery == nil || d.ShardLeader == nil || c.group == nil {
 		return nil
 	}
-	all, err := c.group.Storage.Status(ctx, c.shard)
+	all, err := c.group.status(ctx, c.shard)
 	if err != nil || c.group.IsDataless() || len(all) == 0 || all[0].Held.Missing {
 		return err
 	}

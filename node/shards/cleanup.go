@@ -16,7 +16,6 @@ import (
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/shards/agentclient"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -27,6 +26,7 @@ type cleanup struct {
 	registry     *registry
 	registration *registration
 	claim        *claim
+	retirement   *retirement
 
 	outdated *outdated // nil while the copy takes ordinary steps; guarded by copy.mu
 }
@@ -52,18 +52,11 @@ func (cu *cleanup) drop(ctx context.Context, reason string) error {
 		return err
 	}
 	defer cu.claim.unlock()
-	kept, err := cu.keepIfSuperseded(ctx)
-	if err == nil && !kept {
-		kept, err = cu.keepIfLossWasMissed(ctx)
-	}
+	kept, err := cu.dispose(ctx)
 	if err != nil {
 		return err
 	}
 	if cu.claim.stored() != nil && c.group != nil {
-		c.flushLoans(ctx)
-		if err := c.group.Storage.Drop(ctx, c.shard); err != nil {
-			return stall.Explain(ctx, err)
-		}
 		if err := cu.claim.release(cu.claim.isDurable()); err != nil {
 			return err
 		}
@@ -73,6 +66,27 @@ func (cu *cleanup) drop(ctx context.Context, reason string) error {
 	}
 	cu.registration.retire()
 	return nil
+}
+
+// dispose deletes the claimed data, unless it has to be kept. The claim is locked.
+func (cu *cleanup) dispose(ctx context.Context) (kept bool, err error) {
+	c := cu.copy
+	if c.group.raft() != nil {
+		kept, err = cu.retirement.dispose(ctx)
+		if errors.Is(err, errForeignMember) { // it is no longer in the way
+			return true, nil
+		}
+		return kept, err
+	}
+	kept, err = cu.keepIfSuperseded(ctx)
+	if err == nil && !kept {
+		kept, err = cu.keepIfLossWasMissed(ctx)
+	}
+	if err != nil || cu.claim.stored() == nil || c.group == nil {
+		return kept, err
+	}
+	c.flushLoans(ctx)
+	return kept, stall.Explain(ctx, c.group.Storage.Drop(ctx, c.shard))
 }
 
 // keepIfSuperseded sets a removed copy aside if a recovery has removed it, because it may have writes that the
@@ -123,41 +137,19 @@ func (cu *cleanup) keepIfLossWasMissed(ctx context.Context) (kept bool, _ error)
 	if _, err := c.group.keeper(); errors.Is(err, errNoKeeper) {
 		return false, nil
 	}
-	all, err := c.group.Storage.Status(ctx, c.shard)
+	all, err := c.group.status(ctx, c.shard)
 	if err != nil || len(all) == 0 || all[0].Divergence.Reconciled == 0 {
 		return false, err
 	}
-	lossEpoch, err := cu.readLossEpoch(ctx)
+	d, err := c.readDescriptor(ctx)
 	if err != nil {
 		return false, fmt.Errorf("the removed copy is kept until the shard answers: %w", err)
 	}
+	lossEpoch := shard.Epoch(leadership.LossEpoch(d)) // 0 if the group was dropped
 	if all[0].Divergence.Reconciled >= lossEpoch {
 		return false, nil
 	}
 	return true, cu.setAside(ctx, fmt.Sprintf("it may have writes that the shard has lost at epoch %d", lossEpoch))
-}
-
-// readLossEpoch returns the latest epoch at which the shard of a removed copy may have lost writes, in a failover or by
-// a replacement of its data. It returns 0 if the group was dropped.
-func (cu *cleanup) readLossEpoch(ctx context.Context) (shard.Epoch, error) {
-	c := cu.copy
-	keyspace, err := sysrecords.KeyspaceOfShard(ctx, c.host.router, c.groupName, c.id)
-	if err != nil || keyspace == 0 {
-		return 0, err
-	}
-	key := desc.ShardKey(uint32(c.shard))
-	if c.isPartitioned() {
-		key = c.part.Start
-	}
-	d, err := c.host.shardAt(ctx, uint64(keyspace), key)
-	if err != nil {
-		return 0, err
-	}
-	isSameGroup := base.RangeID(d.RangeId) == c.id || c.isPartitioned() && d.KeyspaceId == c.part.KeyspaceId
-	if !isSameGroup { // the group was created again
-		return 0, nil
-	}
-	return shard.Epoch(leadership.LossEpoch(d)), nil
 }
 
 // setAside sets the claimed copy aside, if it exists. A later recovery may salvage a whole copy of a partitioned shard.
@@ -166,7 +158,7 @@ func (cu *cleanup) setAside(ctx context.Context, reason string) error {
 	c := cu.copy
 	ctx, cancel := c.group.withStallTimeout(ctx, longCallTimeout, c.shard)
 	defer cancel()
-	all, err := c.group.Storage.Status(ctx, c.shard)
+	all, err := c.group.status(ctx, c.shard)
 	if err != nil || len(all) == 0 || all[0].Held.Missing {
 		return err
 	}

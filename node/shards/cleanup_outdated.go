@@ -169,7 +169,7 @@ func (cu *cleanup) readSources(ctx context.Context, sources []*cleanup, f *resha
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	ids := agentwire.ConvertAll(sources, func(source *cleanup) shard.ID { return source.copy.shard })
-	all, err := cu.copy.group.Storage.Status(ctx, ids...)
+	all, err := cu.copy.group.status(ctx, ids...)
 	if err != nil {
 		return err
 	}

@@ -103,7 +103,7 @@ func (cs *conditions) poll() {
 // the status and the planner know why hand-overs fail. An error is not kept, because the storage may be restarting.
 func (cs *conditions) check(ctx context.Context) (shard.Conditions, error) {
 	c := cs.copy
-	checker, ok := c.group.Storage.(shard.Checker)
+	checker, ok := c.group.database().(shard.Checker)
 	if !ok {
 		return nil, nil
 	}

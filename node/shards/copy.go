@@ -28,6 +28,7 @@ type localCopy struct {
 	registration registration
 	claim        claim
 	rollback     rollback
+	retirement   retirement
 	cleanup      cleanup
 	rebuilder    rebuilder
 	replacement  replacer
@@ -44,6 +45,7 @@ type localCopy struct {
 	policy       policySteps
 	backups      backups
 	succession   succession
+	member       member
 
 	// onLeading is called after each successful Lead. It is set if the copy has a group.
 	onLeading func(*localCopy, *metapb.RangeDescriptor)
@@ -68,7 +70,14 @@ func newLocalCopy(h *host, reg *registry, r *metapb.ShardCopy) *localCopy {
 	c.registration = registration{registry: reg, copy: c}
 	c.claim = claim{copy: state, registry: reg, registration: &c.registration, recordLock: semaphore.NewWeighted(1)}
 	c.rollback = rollback{copy: state, claim: &c.claim}
-	c.cleanup = cleanup{copy: state, registry: reg, registration: &c.registration, claim: &c.claim}
+	c.retirement = retirement{copy: state, claim: &c.claim}
+	c.cleanup = cleanup{
+		copy:         state,
+		registry:     reg,
+		registration: &c.registration,
+		claim:        &c.claim,
+		retirement:   &c.retirement,
+	}
 	c.rebuilder = rebuilder{copy: state, claim: &c.claim}
 	c.replacement = replacer{copy: state, claim: &c.claim}
 	c.conditions = conditions{copy: state}
@@ -93,15 +102,22 @@ func newLocalCopy(h *host, reg *registry, r *metapb.ShardCopy) *localCopy {
 	c.policy = policySteps{copy: state, inSync: &c.inSync, handOver: &c.handOver}
 	c.backups = backups{copy: state}
 	c.succession = succession{copy: state}
+	c.member = member{
+		copy:       state,
+		claim:      &c.claim,
+		retirement: &c.retirement,
+		handOver:   &c.handOver,
+		policy:     &c.policy,
+		backups:    &c.backups,
+		changing:   semaphore.NewWeighted(1),
+	}
 	return c
 }
 
 // facts returns the input of the copy's state machine. c.mu is held.
 func (c *localCopy) facts(d *metapb.RangeDescriptor, replica base.ReplicaID, r role) leadership.Facts {
-	elected := c.status.Election
 	f := leadership.Facts{
 		Descriptor: d, Replica: replica, Term: r.term, Leads: r.leads,
-		Elected: leadership.Elected{Replica: base.ReplicaID(elected.Leader), Term: uint64(elected.Term)},
 
 		Successor:  cmp.Or(c.blockage.successor, c.handOver.successor()),
 		StopForCut: c.cutter.hasOrder(),
@@ -201,7 +217,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	if loss := st.Divergence.Loss; loss != "" && loss != old.Divergence.Loss {
 		c.host.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_POSSIBLE_LOSS, Message: loss})
 	}
-	if st.Election != old.Election || impairmentOf(&st) != impairmentOf(&old) || mustLeave {
+	if impairmentOf(&st) != impairmentOf(&old) || mustLeave {
 		c.wake()
 	}
 	if !leads {
@@ -216,6 +232,14 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	if !slices.Equal(caughtUp(&old), caughtUp(&st)) || obstacleOf(st.Conditions) != obstacleOf(old.Conditions) {
 		c.host.observer.OnShardChanged(c.id)
 	}
+}
+
+// onAddressChanged makes the copy pass the new endpoint of another copy to its storage.
+func (c *localCopy) onAddressChanged() {
+	c.mu.Lock()
+	c.core.OnAddressChanged()
+	c.mu.Unlock()
+	c.wake()
 }
 
 // onFailed handles a copy that could not lead, or has stopped in the background. A leader gives up its epoch, and a
@@ -256,12 +280,13 @@ func (c *localCopy) onStorageEnded() {
 	c.obsolete = true
 	c.started = false
 	c.paused = nil
-	c.status.Election.Leader, c.status.Followers, c.status.Archive = 0, nil, nil
+	c.status.Followers, c.status.Archive = nil, nil
 	c.status.Conditions = without(c.status.Conditions, shard.Degraded)
 	c.claim.endCreation()
 	c.inSync.onStorageEnded()
 	c.blockage.end()
 	c.core.OnRestarted()
+	c.member.forget()
 	c.setServing(nil)
 	if c.cancel != nil {
 		c.cancel()

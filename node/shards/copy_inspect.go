@@ -41,6 +41,7 @@ type GroupCounts struct {
 func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.CopyStatus {
 	c.mu.Lock()
 	latest, readAt, waiting := c.status, c.statusAt, cmp.Or(c.blockage.explain(), c.prober.obstacle(), c.waitReason)
+	isElected := c.member.isPublishedLeader()
 	c.mu.Unlock()
 	out := &clusterpb.CopyStatus{NodeId: uint64(c.host.node), Rate: c.host.store.Rate(c.id)}
 	if status != nil && !status.Held.Missing {
@@ -67,12 +68,14 @@ func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.Cop
 	out.Bytes = uint64(max(latest.Bytes, 0))
 	work := describeFirst(latest.Conditions, shard.Condition.IsWork)
 	out.Waiting = cmp.Or(problem, latest.Conditions.Reason(shard.Down), waiting, work)
-	if v := c.serving.Load(); v != nil {
+	if status != nil && problem == "" {
+		c.member.inspect(out)
+	}
+	if isElected { // the database needs no lease
+		out.Serves = problem == ""
+	} else if v := c.serving.Load(); v != nil {
 		lease, ok := c.host.store.Lease(c.id) // not c.leads, which counts a request
 		out.Serves = ok && lease.Term() == v.term
-	} else if latest.Election.Leader != 0 { // elected by the database
-		l := c.descriptor().GetShardLeader()
-		out.Serves = problem == "" && l.GetNodeId() == out.NodeId && l.GetReplicaId() == latest.Election.Leader
 	}
 	if out.Serves {
 		out.Connection = latest.Connection

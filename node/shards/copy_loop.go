@@ -84,6 +84,10 @@ func (c *localCopy) step() (done bool, err error) {
 	c.cancel = cancel
 	c.obsolete = false
 	leads, campaigns := leadership.Standing(&st, view.Descriptor, view.AppliedIndex, view.AppliedTerm)
+	if desc.ModeOf(view.Descriptor) == desc.ModeSelfElecting {
+		c.mu.Unlock()
+		return c.member.step(ctx, view.Descriptor, st.Replica, role{st.Term, leads})
+	}
 	f := c.facts(view.Descriptor, st.Replica, role{st.Term, leads})
 	f.Campaigns = campaigns
 	next := c.core.Next(f)

@@ -26,7 +26,7 @@ func (c *localCopy) propose(ctx context.Context, f leadership.Facts, step leader
 	assert.Debug(l.Epoch > last.GetEpoch() || l.Closed && l.Epoch == last.GetEpoch(),
 		"a proposal neither opens a later epoch nor closes the present one")
 	assert.Debug(c.serving.Load() == nil, "an epoch is opened or closed while the copy serves")
-	assert.Debug(desc.ModeOf(f.Descriptor) == desc.ModeSelfElecting || f.Leads && l.ReplicaId == uint64(f.Replica),
+	assert.Debug(f.Leads && l.ReplicaId == uint64(f.Replica),
 		"a replica proposes a leader other than itself, or without leading the range")
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
@@ -45,17 +45,7 @@ func (c *localCopy) propose(ctx context.Context, f leadership.Facts, step leader
 	if !l.Closed {
 		c.succession.onProposing(f.Descriptor, step)
 	}
-	if !f.Leads { // the database has elected this copy
-		c.host.router.Learn(f.Descriptor)
-		keyspace, key := base.KeyspaceID(f.Descriptor.KeyspaceId), desc.ShardKey(uint32(c.shard))
-		if _, err := c.host.router.Write(ctx, keyspace, key, cmd); err != nil {
-			return err
-		}
-		select { // wait until the local replica has applied the command
-		case <-c.woken:
-		case <-ctx.Done():
-		}
-	} else if err := c.proposeInTerm(ctx, f.Term, cmd); err != nil {
+	if err := c.proposeInTerm(ctx, f.Term, cmd); err != nil {
 		return err
 	}
 	if !l.Closed {
@@ -82,7 +72,6 @@ func (c *localCopy) follow(ctx context.Context, f leadership.Facts) error {
 		c.started = true
 		c.claim.endCreation()
 		c.core.OnFollowing(leadership.CurrentEpoch(f.Descriptor))
-		c.core.OnMember(f.Descriptor.Generation)
 	})
 	c.group.monitor.notify(c.shard)
 	return nil
@@ -106,14 +95,10 @@ func (c *localCopy) callFollow(ctx context.Context, f leadership.Facts) error {
 	if err != nil {
 		return err
 	}
-	goal, err := c.desiredCopy(f)
-	if err != nil {
-		return err
-	}
-	assert.Debug(desc.ModeOf(f.Descriptor) == desc.ModeSelfElecting || goal.Leader.Replica != goal.Replica,
-		"Follow names the copy itself as the leader")
+	goal := c.desiredCopy(f)
+	assert.Debug(goal.Leader.Replica != goal.Replica, "Follow names the copy itself as the leader")
 	if hadCopy {
-		all, err := c.group.Storage.Status(ctx, c.shard)
+		all, err := c.group.status(ctx, c.shard)
 		if err != nil {
 			return err
 		}
@@ -144,10 +129,8 @@ func (c *localCopy) callFollow(ctx context.Context, f leadership.Facts) error {
 // lead opens the copy for clients. If the storage fails, the epoch ends, and another copy gets the chance to lead.
 func (c *localCopy) lead(ctx context.Context, f leadership.Facts) error {
 	c.succession.recordLeader(f.Descriptor.ShardLeader.GetEpoch()) // the proposal may have committed after its time-out
-	goal, err := c.desiredCopy(f)
-	if err == nil {
-		err = errors.Join(c.host.awaitSettings(ctx, c.group), c.succession.checkObserversReached(f.Descriptor))
-	}
+	goal := c.desiredCopy(f)
+	err := errors.Join(c.host.awaitSettings(ctx, c.group), c.succession.checkObserversReached(f.Descriptor))
 	if err != nil {
 		return err
 	}
@@ -205,16 +188,18 @@ func (c *localCopy) awaitMajority(ctx context.Context, goal shard.Copy) {
 
 // confirm tells the storage of the leading copy the shard's current members, and waits until the storage uses them.
 func (c *localCopy) confirm(ctx context.Context, f leadership.Facts, step leadership.Step) error {
-	goal, err := c.desiredCopy(f)
-	if err != nil {
-		return err
-	}
-	assert.Debug(desc.ModeOf(f.Descriptor) == desc.ModeSelfElecting || goal.Leader.Replica == goal.Replica,
-		"a copy that does not lead confirms the members")
+	c.mu.Lock()
+	addressChanged := c.core.OnConfirming()
+	c.mu.Unlock()
+	goal := c.desiredCopy(f)
+	assert.Debug(goal.Leader.Replica == goal.Replica, "a copy that does not lead confirms the members")
 	assert.Debug(goal.Generation == f.Descriptor.Generation, "a copy confirms the members of another generation")
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	if err := c.group.Storage.Confirm(ctx, goal); err != nil {
+		if addressChanged {
+			c.updateUnlessRestarted(c.core.OnAddressChanged)
+		}
 		c.handOver.failOverIfForced(ctx, f, err)
 		return fmt.Errorf("the storage has not confirmed the members: %s", reasonOf(err))
 	}
@@ -236,9 +221,10 @@ func (c *localCopy) confirmConversion(ctx context.Context, f leadership.Facts, s
 }
 
 // promote commits one step of making a learner or an observer a voter, while the shard has no leader. Either an
-// operator has accepted a loss, or the learner is in sync.
-func (c *localCopy) promote(ctx context.Context, f leadership.Facts, step leadership.Step) error {
-	assert.Debug(f.Descriptor.Shard.AcceptLoss || desc.HasInSyncSet(f.Descriptor),
+// operator has accepted a loss, or the learner is in sync, or the database has elected it after a recovery.
+func (c *copyState) promote(ctx context.Context, f leadership.Facts, step leadership.Step) error {
+	isElected := desc.ModeOf(f.Descriptor) == desc.ModeSelfElecting
+	assert.Debug(f.Descriptor.Shard.AcceptLoss || desc.HasInSyncSet(f.Descriptor) || isElected,
 		"a copy is promoted although no loss was accepted, and no copy is in sync")
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
@@ -246,7 +232,7 @@ func (c *localCopy) promote(ctx context.Context, f leadership.Facts, step leader
 	if err != nil {
 		return err
 	}
-	cmd.GetChangeReplicas().PromotesInSync = !f.Descriptor.Shard.AcceptLoss
+	cmd.GetChangeReplicas().PromotesInSync = !f.Descriptor.Shard.AcceptLoss && !isElected
 	data, err := proto.Marshal(cmd)
 	if err != nil {
 		return err
@@ -278,7 +264,7 @@ func (c *localCopy) setPaused(ctx context.Context, paused bool) error {
 }
 
 // transfer transfers the leadership of the range, and waits for the change of role that cancels ctx.
-func (c *localCopy) transfer(ctx context.Context, step leadership.Step) {
+func (c *copyState) transfer(ctx context.Context, step leadership.Step) {
 	c.host.logger.Debug("transferring leadership", "shard", c.shardName, "to", step.To, "reason", step.Reason)
 	// The replica ignores the request while its lease is lent, and the next attempt would go to another voter. A loan
 	// that was revoked ends with the agent's next answer, or else at its deadline.

@@ -73,7 +73,7 @@ func (s *Shards) ReadCopyRate(
 // update sets the storage's limit, once a second. copying has the local copies that send or receive existing data.
 // While there are any, update sends the limit even if it is unchanged, because a restarted storage has forgotten it.
 func (r *copyRate) update(copying []shard.ID) {
-	storage, ok := r.group.Storage.(shard.Throttler)
+	storage, ok := r.group.database().(shard.Throttler)
 	if !ok {
 		return
 	}

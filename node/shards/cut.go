@@ -154,7 +154,7 @@ func (ct *cutter) yieldToAll(ctx context.Context, o *stopOrder) (*leadership.Pos
 	stop, answers := reshard.NewStop(o.request, d, o.absent, c.host.store.Now()), make(chan answer, len(d.Replicas))
 	for _, n := range stop.Targets() {
 		c.host.wg.Go(func() {
-			to := c.member(d, desc.ReplicaOn(d, n))
+			to := c.describeReplica(d, desc.ReplicaOn(d, n))
 			at, err := c.group.Storage.Yield(ctx, c.shard, shard.Epoch(d.ShardLeader.Epoch), to)
 			answers <- answer{n, at, err}
 		})

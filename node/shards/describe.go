@@ -10,14 +10,21 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// description returns what the storage declares about itself. It returns nil if the storage declares nothing, or if its
-// agent is not attached.
-func (g *localGroup) description() *metapb.StorageDescription {
-	describer, ok := g.Storage.(shard.Describer)
-	if !ok {
-		return nil
+// declaration returns what the storage declares about itself. It is the zero value if the storage declares nothing, or
+// if its agent is not attached.
+func (g *localGroup) declaration() shard.Description {
+	if describer, ok := g.database().(shard.Describer); ok {
+		return describer.Describe()
 	}
-	declared := describer.Describe()
+	return shard.Description{}
+}
+
+// description encodes the declaration, and adds what the storage implements. It returns nil if that is unknown.
+func (g *localGroup) description() *metapb.StorageDescription {
+	declared, isRaft := g.declaration(), g.raft() != nil
+	if isRaft {
+		declared.Name = cmp.Or(declared.Name, "raft")
+	}
 	if declared.Name == "" {
 		return nil
 	}
@@ -29,6 +36,10 @@ func (g *localGroup) description() *metapb.StorageDescription {
 		Title:   cmp.Or(declared.Title, declared.Name),
 		Terms:   agentwire.EncodeTerms(declared.Terms),
 	}
+	if isRaft {
+		out.Modes = []string{desc.ModeSelfElecting.String()}
+		return out
+	}
 	for _, mode := range modesOf(declared, shard.Supports(g.Storage, shard.InSync)) {
 		out.Modes = append(out.Modes, mode.String())
 	}
@@ -37,9 +48,6 @@ func (g *localGroup) description() *metapb.StorageDescription {
 
 // modesOf returns the modes that a storage supports, with its default first. hasInSync is its capability shard.InSync.
 func modesOf(d shard.Description, hasInSync bool) (modes []desc.Mode) {
-	if d.SelfElecting {
-		return []desc.Mode{desc.ModeSelfElecting}
-	}
 	if len(d.Acks) == 0 {
 		d.Acks = []shard.Acks{shard.AcksMajority}
 	}

@@ -1,8 +1,8 @@
 // Package shards manages the copies of shards on this node: it tells the database which copies to open, follow and
 // drop, and which of them leads.
 //
-// meta/shards/leadership decides the steps, one copy at a time. A copy without work has no goroutine and no timer, so
-// idle shards cost nothing.
+// meta/shards/leadership decides the steps, one copy at a time. If the database elects its own leaders,
+// meta/shards/selfelecting does. A copy without work has no goroutine and no timer, so idle shards cost nothing.
 //
 // # Structure
 //
@@ -21,6 +21,8 @@
 //	service.go         an owner in another process, for a group whose shards have no data
 //	drain.go           moves the leaders away before a node or a storage stops
 //	monitor.go         reads the status of a storage, and paces its copying
+//	addresses.go       tells the copies that another node's database has a new endpoint
+//	raft_storage.go    presents the members of a database that elects its own leaders as copies
 //	vitals.go          reads the vitals of a storage, and adds the node's findings, for the heartbeat
 //	stamper.go         advances the stamps of a storage's copies, and notices if its disk hangs or is slow
 //	triggers.go        starts automatic splits and merges
@@ -35,6 +37,7 @@
 //
 // Each feature of a copy is a struct, whose state only its own files use:
 //
+//	member*.go         all steps of a copy whose database elects its own leaders
 //	succession.go      how the former leaders have ended
 //	backups.go         takes backups
 //	policy.go          conversion to an in-sync set, and never_lead
@@ -51,6 +54,7 @@
 //	replacement.go     restores and upgrades
 //	rebuild.go         sets a follower aside, so that it copies the leader again
 //	cleanup*.go        cuts or drops a copy whose shard has split, merged or moved, and so ends overlaps
+//	retirement.go      gives up a member of such a database, once its leader agrees
 //	rollback.go        notices that a copy's data was replaced by an older version
 //	claim*.go          which range owns the data of a shard
 //	registration.go    the copy's entry in the registry

@@ -21,18 +21,18 @@ func (g *localGroup) lacks() (features []string) {
 		}
 	}
 	offers := func(feature string) bool { return g.agent == nil || !g.agent.LacksFeature(feature) }
-	_, throttles := g.Storage.(shard.Throttler)
-	_, archives := g.Storage.(shard.Archiver)
+	_, throttles := g.database().(shard.Throttler)
+	_, archives := g.database().(shard.Archiver)
 	_, splits := g.Storage.(shard.Splitter)
-	_, isMonitored := g.Storage.(shard.Monitored)
+	_, isMonitored := g.database().(shard.Monitored)
 	vitals := g.vitals.latest()
-	describer, describes := g.Storage.(shard.Describer)
 	add(policy.Throttle, throttles && offers(agentwire.FeatureThrottle))
 	add(policy.Traffic, isMonitored && offers(agentwire.FeatureVitals) && (!vitals.Measured || vitals.Traffic != nil))
 	add(policy.Backup, archives && offers(agentwire.FeatureBackup))
 	add(policy.InSync, shard.Supports(g.Storage, shard.InSync))
 	add(policy.Split, splits && offers(agentwire.FeatureSplit))
-	add(policy.Failover, !describes || !describer.Describe().SelfElecting)
+	add(policy.Failover, g.raft() == nil)
+	add(policy.Learners, !g.declaration().SingleLearner)
 	return features
 }
 

@@ -21,8 +21,9 @@ type Group struct {
 	Name     string
 	Endpoint string // where the database's clients and its other nodes reach it
 	Storage  shard.Storage
-	// Socket is the Unix socket of another process with the storage (agent.Serve). Only one of Storage and Socket is
-	// set.
+	Raft     shard.Raft
+	// Socket is the Unix socket of another process with the storage (agent.Serve). Only one of Storage, Raft and Socket
+	// is set.
 	Socket string
 	// Document is the configuration document for a storage that is shard.Configurable. Default: Name.
 	Document string
@@ -37,6 +38,7 @@ type Group struct {
 type localGroup struct {
 	Group
 	agent   *agentclient.Client // the same as Storage if that is in another process, and otherwise nil
+	members *raftStorage
 	monitor statusReader
 	vitals  *vitalsReader
 
@@ -47,12 +49,52 @@ type localGroup struct {
 	backupSlots, listingSlots *semaphore.Weighted // limit the concurrent calls of shard.Archiver
 }
 
+// database returns the value that may implement the optional interfaces of package shard.
+func (g *localGroup) database() any {
+	if g.Raft != nil {
+		return g.Raft
+	}
+	return g.Storage
+}
+
+// raft returns the storage if it is known to elect its own leaders, and otherwise nil. g may be nil.
+func (g *localGroup) raft() shard.Raft {
+	switch {
+	case g == nil:
+		return nil
+	case g.agent != nil:
+		return g.agent.Raft()
+	}
+	return g.Raft
+}
+
+// requireRaft is like raft, but returns the reason instead of nil.
+func (g *localGroup) requireRaft() (shard.Raft, error) {
+	switch raft := g.raft(); {
+	case raft != nil:
+		return raft, nil
+	case g == nil:
+		return nil, errNoStorage
+	case g.isDetached():
+		return nil, agentclient.ErrDetached
+	}
+	return nil, errNotRaft
+}
+
+// status returns the state of the given copies, or of all, for both kinds of storage.
+func (g *localGroup) status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
+	if g.raft() != nil {
+		return g.members.status(ctx, ids...)
+	}
+	return g.Storage.Status(ctx, ids...)
+}
+
 // isDetached reports whether the storage is an agent that is not attached.
 func (g *localGroup) isDetached() bool { return g.agent != nil && !g.agent.Attached() }
 
 // keeper returns the storage if it is a shard.Keeper, and otherwise errNoKeeper or agentclient.ErrDetached.
 func (g *localGroup) keeper() (shard.Keeper, error) {
-	storage, ok := g.Storage.(shard.Keeper)
+	storage, ok := g.database().(shard.Keeper)
 	switch a := g.agent; {
 	case a != nil && !a.Attached():
 		return nil, agentclient.ErrDetached
@@ -80,7 +122,7 @@ func storageWith[T any](groups []*localGroup, name, feature string) (storage T, 
 		case g.agent != nil && !g.agent.Attached():
 			return storage, agentclient.ErrDetached
 		case g.agent == nil || !g.agent.LacksFeature(feature):
-			storage, _ = g.Storage.(T)
+			storage, _ = g.database().(T)
 		}
 	}
 	return storage, nil
@@ -106,14 +148,18 @@ func CheckGroups(groups []Group) (errs []error) {
 		if g.Shards < 0 || g.Shards > math.MaxInt32 {
 			errs = append(errs, fmt.Errorf("shard group %q: invalid number of shards: %d", g.Name, g.Shards))
 		}
-		if g.Shards > 0 && g.Storage != nil && !shard.Supports(g.Storage, shard.Dataless) {
+		if g.Shards > 0 && (g.Raft != nil || g.Storage != nil) && !shard.Supports(g.Storage, shard.Dataless) {
 			errs = append(errs, fmt.Errorf("shard group %q: only a shard.Owner can name its number of shards: "+
 				"create a group with data with cairn shard-group create", g.Name))
 		}
 		if g.Partition != shard.Modulo && g.Shards == 0 {
 			errs = append(errs, fmt.Errorf("shard group %q: a partition needs the initial number of shards", g.Name))
 		}
-		if g.Storage != nil && g.Socket != "" || g.Storage == nil && g.Socket == "" && g.Shards == 0 {
+		if g.Storage != nil && g.Raft != nil {
+			errs = append(errs, fmt.Errorf("shard group %q: want either a Storage or a Raft", g.Name))
+		}
+		isEmbedded := g.Storage != nil || g.Raft != nil
+		if isEmbedded && g.Socket != "" || !isEmbedded && g.Socket == "" && g.Shards == 0 {
 			errs = append(errs,
 				fmt.Errorf("shard group %q: want either the storage of this process, or the socket of another one",
 					g.Name))

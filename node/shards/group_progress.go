@@ -25,7 +25,7 @@ func (g *localGroup) withStallTimeout(
 		ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 		defer cancel()
 		advances := isProgressing(g.vitals.decisive())
-		all, _ := g.Storage.Status(ctx, ids...) // a storage that does not answer shows no progress
+		all, _ := g.status(ctx, ids...) // a storage that does not answer shows no progress
 		for i := range all {
 			id, conditions := all[i].ID, decisive(all[i].Conditions)
 			if work[id] == nil {

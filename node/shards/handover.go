@@ -134,11 +134,9 @@ func (h *handOver) yield(ctx context.Context, f leadership.Facts, step leadershi
 	c := h.copy
 	d := f.Descriptor
 	assert.Debug(step.To != f.Replica, "a copy hands over to itself")
-	if desc.ModeOf(d) != desc.ModeSelfElecting {
-		assert.Debug(d.ShardLeader.GetReplicaId() == uint64(f.Replica), "a copy hands over that does not lead")
-		assert.Debug(!d.Shard.Paused, "the leader of a paused shard hands over")
-	}
-	epoch, to := shard.Epoch(d.ShardLeader.Epoch), c.member(d, desc.Replica(d, step.To))
+	assert.Debug(d.ShardLeader.GetReplicaId() == uint64(f.Replica), "a copy hands over that does not lead")
+	assert.Debug(!d.Shard.Paused, "the leader of a paused shard hands over")
+	epoch, to := shard.Epoch(d.ShardLeader.Epoch), c.describeReplica(d, desc.Replica(d, step.To))
 	if h.cancelIfUnfit(ctx, f, step.To) || !h.prepareYield(ctx, f, to) || h.cancelIfUnfit(ctx, f, step.To) {
 		return nil
 	}
@@ -161,8 +159,6 @@ func (h *handOver) yield(ctx context.Context, f leadership.Facts, step leadershi
 	c.updateUnlessRestarted(func() {
 		if err != nil {
 			h.retryAt = time.Now().Add(transferRetry)
-		}
-		if err != nil || desc.ModeOf(f.Descriptor) == desc.ModeSelfElecting {
 			h.target = 0
 			c.core.OnYielded(step.Epoch, nil)
 			return
@@ -172,6 +168,14 @@ func (h *handOver) yield(ctx context.Context, f leadership.Facts, step leadershi
 		c.core.OnYielded(step.Epoch, new(positionOf(at)))
 	})
 	return nil
+}
+
+// endAttempt ends the request, and ignores further ones for a moment. A database that elects its own leaders needs that
+// time for its election.
+func (h *handOver) endAttempt() {
+	h.copy.mu.Lock()
+	defer h.copy.mu.Unlock()
+	h.target, h.retryAt = 0, time.Now().Add(transferRetry)
 }
 
 // cancelIfUnfit ends the request for a hand-over if the successor could not take over, or if the leader is blocked. It
@@ -249,8 +253,7 @@ func (h *handOver) setPreparing(preparing bool) {
 func (h *handOver) failOverIfForced(ctx context.Context, f leadership.Facts, cause error) bool {
 	c := h.copy
 	mode := desc.ModeOf(f.Descriptor)
-	if errors.Is(ctx.Err(), context.Canceled) || f.Descriptor.Shard.Paused ||
-		mode == desc.ModeSelfElecting || mode == desc.ModeAsync {
+	if errors.Is(ctx.Err(), context.Canceled) || f.Descriptor.Shard.Paused || mode == desc.ModeAsync {
 		return false
 	}
 	c.mu.Lock()

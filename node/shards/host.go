@@ -126,7 +126,7 @@ func (h *host) readCopy(ctx context.Context, d *metapb.RangeDescriptor, node bas
 }
 
 func (h *host) awaitSettings(ctx context.Context, g *localGroup) error {
-	if _, ok := g.Storage.(shard.Configurable); !ok || h.configured == nil {
+	if _, ok := g.database().(shard.Configurable); !ok || h.configured == nil {
 		return nil
 	}
 	if a := g.agent; a != nil && a.LacksFeature(agentwire.FeatureConfigure) {

@@ -56,7 +56,7 @@ func (h *host) applyFailoverAfter() {
 // leastFailoverAfter returns shard.Description.FailoverAfter of a group's storage, as far as this node knows it.
 func (h *host) leastFailoverAfter(group string) time.Duration {
 	for _, g := range h.groups {
-		switch describer, describes := g.Storage.(shard.Describer); {
+		switch describer, describes := g.database().(shard.Describer); {
 		case g.Name != group:
 		case g.agent != nil:
 			return g.agent.LeastFailoverAfter()

@@ -18,12 +18,13 @@ import (
 // monitor reads the status of one storage's copies, and throttles the transfer of data to new copies. It reads a copy's
 // status when the storage asks for that, regularly while the copy is in use, and rarely otherwise.
 type monitor struct {
-	host     *host
-	registry *registry
-	group    *localGroup
-	resizer  *resizer
-	rate     *copyRate
-	notified chan struct{} // wakes run; capacity 1
+	host      *host
+	registry  *registry
+	group     *localGroup
+	resizer   *resizer
+	rate      *copyRate
+	addresses addressWatch
+	notified  chan struct{} // wakes run; capacity 1
 
 	// Only the goroutine of run uses these fields.
 	listedAll bool         // the storage has listed all its copies
@@ -48,14 +49,15 @@ const leastRecordedRate = 0.5
 
 func newMonitor(h *host, reg *registry, g *localGroup, z *resizer) *monitor {
 	return &monitor{
-		host:     h,
-		registry: reg,
-		group:    g,
-		resizer:  z,
-		rate:     newCopyRate(h, reg, g),
-		notified: make(chan struct{}, 1),
-		stale:    make(map[shard.ID]bool),
-		copying:  make(map[shard.ID]bool),
+		host:      h,
+		registry:  reg,
+		group:     g,
+		resizer:   z,
+		rate:      newCopyRate(h, reg, g),
+		addresses: addressWatch{host: h, registry: reg, group: g},
+		notified:  make(chan struct{}, 1),
+		stale:     make(map[shard.ID]bool),
+		copying:   make(map[shard.ID]bool),
 	}
 }
 
@@ -108,12 +110,14 @@ func (m *monitor) onTick(sweep bool) {
 	m.host.store.SetInUse(inUse)
 	m.markStale(m.resizer.onTick()...)
 	m.rate.update(m.readCopying())
+	m.addresses.check()
 	if !sweep {
 		return
 	}
 	if !m.listedAll {
 		m.reportUnclaimed()
 	}
+	m.group.members.deposeStrays()
 	if len(m.sweep) == 0 {
 		m.sweep = m.registry.ofGroup(m.group)
 	}
@@ -179,7 +183,7 @@ func (m *monitor) read(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	requestedAt := time.Now()
-	all, err := m.group.Storage.Status(ctx, ids...)
+	all, err := m.group.status(ctx, ids...)
 	if err != nil {
 		return nil, err
 	}

@@ -49,6 +49,7 @@ func (e *registration) reserve(old *metapb.ShardCopy, replica, generation uint64
 	r.Lineage, r.Replacement = old.GetLineage(), old.GetReplacement()
 	r.Recovery = old.GetRecovery()
 	r.Stamp, r.RolledBack = old.GetStamp(), old.GetRolledBack()
+	r.MemberId, r.MemberExists = old.GetMemberId(), old.GetMemberExists()
 	if c.isPartitioned() {
 		if owner == nil {
 			c.slot.Store(table.FreeSlot())
@@ -105,6 +106,7 @@ func (e *registration) retire() {
 	assert.Debug(c.host.bytes.Load() >= 0, "the total size of all copies is negative")
 	c.removed, c.started = false, false
 	c.core = leadership.Copy{}
+	c.member.forget()
 	c.status = shard.Status{}
 	c.failures = failures{}
 	if e.registry.copies[c.id] == c {

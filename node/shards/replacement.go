@@ -72,10 +72,10 @@ func (rp *replacer) takeStep(ctx context.Context, req *nodepb.ReplaceRequest) (s
 	}
 	for _, replica := range d.Replicas {
 		if replica.Kind != desc.Witness {
-			step.Members = append(step.Members, c.member(d, replica))
+			step.Members = append(step.Members, c.describeReplica(d, replica))
 		}
 		if replica.ReplicaId == r.Source {
-			step.Source = c.member(d, replica)
+			step.Source = c.describeReplica(d, replica)
 		}
 	}
 	return storage.Replace(ctx, step)

@@ -116,7 +116,7 @@ func (rb *rollback) checkCaughtUp(ctx context.Context, f leadership.Facts) (err 
 			return err
 		}
 	}
-	all, err := c.group.Storage.Status(ctx, c.shard)
+	all, err := c.group.status(ctx, c.shard)
 	if err != nil {
 		return fmt.Errorf("the storage does not answer: %s", reasonOf(err))
 	}

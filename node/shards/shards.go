@@ -22,6 +22,7 @@ import (
 	"github.com/cairndb/cairn/node/shards/agentclient"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
+	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/hosts"
 )
 
@@ -228,9 +229,10 @@ func (s *Shards) addGroup(cfg Group, cluster uint64) (err error) {
 			return err
 		}
 		g.Storage = g.agent
-	case g.Storage == nil:
+	case g.Storage == nil && g.Raft == nil:
 		g.Storage = newService(s.host, s.registry, g)
 	}
+	g.members = &raftStorage{host: s.host, registry: s.registry, group: g, strays: map[shard.ID]bool{}}
 	s.monitors[g] = newMonitor(s.host, s.registry, g, newResizer(s.host, s.registry, s.resharder))
 	g.monitor = s.monitors[g]
 	s.stampers[g] = newStamper(s.host, s.registry, g)

@@ -14,7 +14,6 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
-	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/backup"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 )
@@ -35,8 +34,6 @@ func (s *Shards) RequestBackup(
 	switch {
 	case leadership.FollowsUpstream(st.Descriptor_):
 		return nil, refuse("follows a foreign primary", "back up that primary, or run cairn shard promote first")
-	case desc.ModeOf(st.Descriptor_) == desc.ModeSelfElecting:
-		return nil, refuse("elects its own leaders", "use the backup tool of the database")
 	case isReplacing(st.Descriptor_):
 		return nil, refuse("is being restored or upgraded", "wait for that operation: see cairn op ls")
 	case i < 0 || st.Copies[i].Position == nil:

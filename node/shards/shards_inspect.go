@@ -180,7 +180,7 @@ func readStatus(ctx context.Context, g *localGroup, selected map[*localCopy]bool
 	if len(ids) == 0 {
 		ids = append(ids, 0)
 	}
-	all, err := g.Storage.Status(ctx, ids...)
+	all, err := g.status(ctx, ids...)
 	out := make(map[shard.ID]*shard.Status, len(all))
 	for i := range all {
 		out[all[i].ID] = &all[i]

@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/shards/replacement"
+	"github.com/cairndb/cairn/meta/shards/selfelecting"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -52,6 +53,21 @@ func (s *Shards) LeaveSet(_ context.Context, req *nodepb.LeaveSetRequest) (*node
 	return &nodepb.LeaveSetResponse{}, nil
 }
 
+// RetireMember implements nodepb.ShardsServer.
+func (s *Shards) RetireMember(
+	ctx context.Context, req *nodepb.RetireMemberRequest,
+) (*nodepb.RetireMemberResponse, error) {
+	c := s.registry.find(base.RangeID(req.RangeId))
+	if c == nil {
+		return nil, fmt.Errorf("%s is not a shard of this node", base.RangeID(req.RangeId))
+	}
+	err := c.member.retire(ctx, selfelecting.Retirement{Cluster: req.Cluster, Member: req.Member, Lost: req.Lost})
+	if err != nil {
+		return nil, errors.New(reasonOf(err))
+	}
+	return &nodepb.RetireMemberResponse{}, nil
+}
+
 // ProbeCopies implements nodepb.ShardsServer.
 func (s *Shards) ProbeCopies(ctx context.Context, req *nodepb.ProbeCopiesRequest) (*nodepb.ProbeCopiesResponse, error) {
 	c := s.registry.find(base.RangeID(req.RangeId))
@@ -80,7 +96,7 @@ func (s *Shards) ReadPosition(
 		len(c.registration.overlapping()) > 0 {
 		return nil, fmt.Errorf("shard %d has no copy on this node", req.Shard)
 	}
-	all, err := c.group.Storage.Status(ctx, c.shard)
+	all, err := c.group.status(ctx, c.shard)
 	if err != nil {
 		return nil, err
 	}
@@ -124,7 +140,12 @@ func (s *Shards) ListUnclaimed(
 	if i < 0 {
 		return nil, errNoStorage
 	}
-	all, err := s.host.groups[i].Storage.Status(ctx)
+	g := s.host.groups[i]
+	all, err := g.status(ctx)
+	var members map[shard.ID]uint64
+	if err == nil && g.raft() != nil {
+		members, err = g.members.listIDs(ctx)
+	}
 	if err != nil {
 		return nil, errors.New(reasonOf(err))
 	}
@@ -142,6 +163,7 @@ func (s *Shards) ListUnclaimed(
 			Position: positionOf(st.Held.Position).Proto(),
 			Accepted: uint64(st.Accepted),
 			Lineage:  st.Lineage,
+			Member:   members[st.ID],
 		})
 	}
 	return resp, nil

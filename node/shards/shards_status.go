@@ -23,29 +23,16 @@ import (
 // yet, because the leader's storage reports that their data has not caught up. If wait is not empty, it explains why no
 // replica may change now.
 func (s *Shards) ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string) {
-	const notReady = "the shard's leader is not ready"
 	c := s.registry.find(st.Range)
 	if c == nil {
-		return nil, notReady
+		return nil, leaderNotReady("")
 	}
 	if leadership.FollowsUpstream(st.Descriptor) {
 		return s.changeBlockersOfFollower(ctx, st.Descriptor)
 	}
-	c.mu.Lock()
-	f := c.facts(st.Descriptor, st.Replica, role{term: st.Term, leads: true})
-	confirmed, waiting := c.core.Confirmed(f), c.waitReason
-	if desc.HasInSyncSet(st.Descriptor) { // Lead or Confirm may be waiting for the very copy that has to be replaced
-		confirmed = c.core.Opened(f)
-	}
-	stopping := f.StopForCut || c.action == leadership.Stop
-	c.mu.Unlock()
-	switch {
-	case stopping:
-		return nil, "the shard is being split or merged"
-	case !confirmed && waiting != "":
-		return nil, notReady + ": " + waiting
-	case !confirmed:
-		return nil, notReady
+	wait = c.changeBlocker(st)
+	if wait != "" && wait != desc.MembersChanging {
+		return nil, wait
 	}
 	lagging, err := s.Lagging(ctx, st.Descriptor)
 	switch {
@@ -53,12 +40,35 @@ func (s *Shards) ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagg
 		return nil, "the shard's storage does not answer: " + reasonOf(err)
 	case st.Descriptor.Shard.Paused:
 		return lagging, desc.ShardPaused
+	case wait != "":
+		return lagging, wait
 	}
 	// A new copy that replaces a faulty one must be able to take over (see Obstacles).
 	c.successors.refresh(ctx, st.Descriptor, recently(), true /* toLead */, func(r *metapb.Replica) bool {
 		return isLearner(r) && !slices.Contains(lagging, base.ReplicaID(r.ReplicaId))
 	})
 	return lagging, ""
+}
+
+// changeBlocker returns why the leader of a shard's range must not change its replicas now, or "".
+func (c *localCopy) changeBlocker(st *raftgroup.Status) string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	f := c.facts(st.Descriptor, st.Replica, role{term: st.Term, leads: true})
+	if desc.ModeOf(st.Descriptor) == desc.ModeSelfElecting {
+		return c.member.changeBlocker(f)
+	}
+	confirmed := c.core.Confirmed(f)
+	if desc.HasInSyncSet(st.Descriptor) { // Lead or Confirm may be waiting for the very copy that has to be replaced
+		confirmed = c.core.Opened(f)
+	}
+	switch {
+	case f.StopForCut || c.action == leadership.Stop:
+		return "the shard is being split or merged"
+	case !confirmed:
+		return leaderNotReady(c.waitReason)
+	}
+	return ""
 }
 
 // Stuck returns the nodes, ascending, of those lagging replicas of a shard that have made no progress for a while. This
@@ -156,11 +166,17 @@ func (s *Shards) RecentLoad(q *clusterpb.LoadQuery) (bands []*clusterpb.LoadBand
 	return bands
 }
 
+// ConfigurableGroup is a group whose storage may take settings.
+type ConfigurableGroup struct {
+	Name, Document string // as in Group
+	Configurable   shard.Configurable
+}
+
 // Configurable returns the groups whose storage may take settings.
-func (s *Shards) Configurable() (groups []Group) {
+func (s *Shards) Configurable() (groups []ConfigurableGroup) {
 	for _, g := range s.host.groups {
-		if _, ok := g.Storage.(shard.Configurable); ok {
-			groups = append(groups, g.Group)
+		if storage, ok := g.database().(shard.Configurable); ok {
+			groups = append(groups, ConfigurableGroup{Name: g.Name, Document: g.Document, Configurable: storage})
 		}
 	}
 	return groups

@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
 )
@@ -136,6 +137,36 @@ func (c *copyState) wake() {
 	c.host.wg.Go(c.driver.run)
 }
 
+// awaitWake waits until something has changed since the current step started, or until ctx ends.
+func (c *copyState) awaitWake(ctx context.Context) {
+	select {
+	case <-c.woken:
+	case <-ctx.Done():
+	}
+}
+
+// readDescriptor reads the descriptor of the copy's shard linearizably, also if the node has no replica any more. In a
+// partitioned group, it may be that of a successor. readDescriptor returns nil if the group was dropped.
+func (c *copyState) readDescriptor(ctx context.Context) (*metapb.RangeDescriptor, error) {
+	keyspace, err := sysrecords.KeyspaceOfShard(ctx, c.host.router, c.groupName, c.id)
+	if err != nil || keyspace == 0 {
+		return nil, err
+	}
+	key := desc.ShardKey(uint32(c.shard))
+	if c.isPartitioned() {
+		key = c.part.Start
+	}
+	d, err := c.host.shardAt(ctx, uint64(keyspace), key)
+	if err != nil {
+		return nil, err
+	}
+	isSameGroup := base.RangeID(d.RangeId) == c.id || c.isPartitioned() && d.KeyspaceId == c.part.KeyspaceId
+	if !isSameGroup { // the group was created again
+		return nil, nil
+	}
+	return d, nil
+}
+
 // updateUnlessRestarted records the result of the current step under c.mu, unless the storage has restarted since the
 // step started.
 func (c *copyState) updateUnlessRestarted(f func()) {
@@ -212,6 +243,9 @@ func (c *copyState) setServing(v *servingRight) {
 		c.driver.onServingEnded()
 	} else {
 		c.handedOver.Store(0)
+	}
+	if c.group.raft() != nil { // the database fences its own leaders
+		return
 	}
 	if a := c.group.agent; a != nil && v == nil {
 		a.Lender().Revoke(c.id)

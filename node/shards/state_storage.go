@@ -1,7 +1,6 @@
 package shards
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -18,7 +17,7 @@ import (
 // This file translates between a copy and its storage: what the storage should run, and what it reports.
 
 // desiredCopy translates the range's descriptor into the shard.Copy that the storage should run.
-func (c *copyState) desiredCopy(f leadership.Facts) (shard.Copy, error) {
+func (c *copyState) desiredCopy(f leadership.Facts) shard.Copy {
 	d, leader := f.Descriptor, f.Descriptor.ShardLeader
 	goal := shard.Copy{
 		Group:         c.groupName,
@@ -26,7 +25,7 @@ func (c *copyState) desiredCopy(f leadership.Facts) (shard.Copy, error) {
 		Replica:       uint64(f.Replica),
 		Epoch:         shard.Epoch(leadership.CurrentEpoch(d)),
 		Generation:    d.Generation,
-		GroupID:       cmp.Or(d.Shard.GroupId, d.KeyspaceId),
+		GroupID:       desc.GroupID(d),
 		Notify:        func() { c.group.monitor.notify(c.shard) },
 		Leads:         func() bool { return c.leads(leader.GetEpoch()) },
 		HasLease:      func() bool { return c.lease(leader.GetEpoch()) != nil },
@@ -47,21 +46,17 @@ func (c *copyState) desiredCopy(f leadership.Facts) (shard.Copy, error) {
 		if r.Kind == desc.Witness {
 			continue
 		}
-		m := c.member(d, r)
+		m := c.describeReplica(d, r)
 		if m.Replica == leader.GetReplicaId() {
 			m.Endpoint = leader.Endpoint
 			goal.Leader = m
 		}
-		// If Cairn elects, only the leader's endpoint is needed.
-		if m.Endpoint == "" && desc.ModeOf(d) == desc.ModeSelfElecting {
-			return goal, unknownEndpoint(r.NodeId)
-		}
 		goal.Members = append(goal.Members, m)
 	}
-	return goal, nil
+	return goal
 }
 
-func (c *copyState) member(d *metapb.RangeDescriptor, r *metapb.Replica) shard.Member {
+func (c *copyState) describeReplica(d *metapb.RangeDescriptor, r *metapb.Replica) shard.Member {
 	inNew, inOld := desc.Votes(r.Role)
 	return shard.Member{
 		Replica:  r.ReplicaId,

@@ -68,8 +68,6 @@ func (su *succession) recordLeader(epoch uint64) {
 	c.mu.Unlock()
 	previous, cause := before.ShardLeader, ""
 	switch {
-	case desc.ModeOf(before) == desc.ModeSelfElecting:
-		cause = "elected by the database: " + l.Endpoint
 	case previous == nil:
 		cause = "first leader"
 	case previous.Epoch == before.Shard.EpochFloor:

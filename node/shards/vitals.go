@@ -37,7 +37,7 @@ type vitalsReader struct {
 
 // run reads the vitals until the node stops.
 func (r *vitalsReader) run() {
-	storage, ok := r.group.Storage.(shard.Monitored)
+	storage, ok := r.group.database().(shard.Monitored)
 	for ok {
 		wasBlocked := r.reportsBlocked()
 		r.read(storage)

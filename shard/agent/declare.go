@@ -12,7 +12,7 @@ import (
 func (a *server) SetCredentials(
 	ctx context.Context, req *agentpb.SetCredentialsRequest,
 ) (*agentpb.SetCredentialsResponse, error) {
-	s, ok := a.storage.(shard.Securable)
+	s, ok := a.database.(shard.Securable)
 	if !ok {
 		return a.UnimplementedAgentServer.SetCredentials(ctx, req)
 	}
@@ -21,7 +21,7 @@ func (a *server) SetCredentials(
 
 // Review implements agentpb.AgentServer.
 func (a *server) Review(ctx context.Context, req *agentpb.ReviewRequest) (*agentpb.ReviewResponse, error) {
-	d, ok := a.storage.(shard.Declarer)
+	d, ok := a.database.(shard.Declarer)
 	if !ok {
 		return a.UnimplementedAgentServer.Review(ctx, req)
 	}
@@ -31,7 +31,7 @@ func (a *server) Review(ctx context.Context, req *agentpb.ReviewRequest) (*agent
 
 // Declare implements agentpb.AgentServer.
 func (a *server) Declare(ctx context.Context, req *agentpb.DeclareRequest) (*agentpb.DeclareResponse, error) {
-	d, ok := a.storage.(shard.Declarer)
+	d, ok := a.database.(shard.Declarer)
 	if !ok {
 		return a.UnimplementedAgentServer.Declare(ctx, req)
 	}

@@ -32,9 +32,11 @@ import (
 // server implements agentpb.AgentServer.
 type server struct {
 	agentpb.UnimplementedAgentServer
-	storage shard.Storage
-	file    *leaseFile
-	calls   sync.RWMutex // read-locked during each call to the storage, so that Attach can wait for them
+	storage  shard.Storage // nil if raft is set
+	raft     shard.Raft
+	database any // storage or raft, for the optional interfaces
+	file     *leaseFile
+	calls    sync.RWMutex // read-locked during each call to the storage, so that Attach can wait for them
 
 	failoverAfter atomic.Uint64 // nanoseconds; 0 without a session
 
@@ -72,7 +74,11 @@ func Serve(ctx context.Context, socket string, s shard.Storage) error {
 
 // ServeShared is like Serve, for a node that runs as another Unix user. The members of the Unix group gid can connect
 // too, and so control the storage. This process must be a member. As in os.Chown, -1 stands for no group.
-func ServeShared(ctx context.Context, socket string, gid int, s shard.Storage) (err error) {
+func ServeShared(ctx context.Context, socket string, gid int, s shard.Storage) error {
+	return (&server{storage: s, database: s}).serve(ctx, socket, gid)
+}
+
+func (a *server) serve(ctx context.Context, socket string, gid int) (err error) {
 	file, err := openLeaseFile(ctx, LeasePath(socket))
 	if err != nil {
 		return err
@@ -88,7 +94,7 @@ func ServeShared(ctx context.Context, socket string, gid int, s shard.Storage) (
 	if err := restrictAccess(socket, gid); err != nil {
 		return errors.Join(err, l.Close())
 	}
-	a := &server{storage: s, file: file, requests: map[*atomic.Uint64]shard.ID{}, notified: map[uint32]bool{}}
+	a.file, a.requests, a.notified = file, map[*atomic.Uint64]shard.ID{}, map[uint32]bool{}
 	watching, stopWatching := context.WithCancel(context.WithoutCancel(ctx))
 	var watcher sync.WaitGroup
 	watcher.Go(func() { a.watchLeaseFile(watching) })
@@ -124,19 +130,21 @@ func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb
 	defer a.calls.Unlock()
 	resp := &agentpb.AttachResponse{Now: now(), Version: agentwire.Version}
 	for _, feature := range req.Features {
-		if hasFeature(a.storage, feature) {
+		if hasFeature(a.database, feature) {
 			resp.Features = append(resp.Features, feature)
 		}
 	}
-	if d, ok := a.storage.(shard.Describer); ok {
+	if d, ok := a.database.(shard.Describer); ok {
 		resp.Description = agentwire.EncodeDescription(d.Describe())
 	}
 	return resp, nil
 }
 
 // hasFeature reports whether a storage has an optional part of the protocol.
-func hasFeature(s shard.Storage, feature string) (ok bool) {
+func hasFeature(s any, feature string) (ok bool) {
 	switch feature {
+	case agentwire.FeatureRaft:
+		_, ok = s.(shard.Raft)
 	case agentwire.FeatureThrottle:
 		_, ok = s.(shard.Throttler)
 	case agentwire.FeatureSupervise:
@@ -168,7 +176,8 @@ func hasFeature(s shard.Storage, feature string) (ok bool) {
 	case agentwire.FeatureDescribe:
 		_, ok = s.(shard.Describer)
 	case agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless:
-		ok = shard.Supports(s, shard.Capability(feature))
+		storage, _ := s.(shard.Storage)
+		ok = shard.Supports(storage, shard.Capability(feature))
 	}
 	return ok
 }
@@ -321,6 +330,9 @@ func (a *server) inSession(
 ) (any, error) {
 	if info.FullMethod == agentpb.Agent_Attach_FullMethodName {
 		return handle(ctx, req)
+	}
+	if err := a.checkKind(info.FullMethod); err != nil {
+		return nil, err
 	}
 	a.calls.RLock()
 	defer a.calls.RUnlock()

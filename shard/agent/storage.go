@@ -56,15 +56,13 @@ func (a *server) Drop(ctx context.Context, req *agentpb.DropRequest) (*agentpb.D
 
 // Status implements agentpb.AgentServer.
 func (a *server) Status(ctx context.Context, req *agentpb.StatusRequest) (*agentpb.StatusResponse, error) {
-	all, err := a.storage.Status(ctx, agentwire.ConvertAll(req.Shards, func(id uint32) shard.ID {
-		return shard.ID(id)
-	})...)
+	all, err := a.storage.Status(ctx, agentwire.DecodeIDs(req.Shards)...)
 	return &agentpb.StatusResponse{Copies: agentwire.ConvertAll(all, agentwire.EncodeStatus)}, err
 }
 
 // Vitals implements agentpb.AgentServer.
 func (a *server) Vitals(ctx context.Context, req *agentpb.VitalsRequest) (*agentpb.VitalsResponse, error) {
-	m, ok := a.storage.(shard.Monitored)
+	m, ok := a.database.(shard.Monitored)
 	if !ok {
 		return a.UnimplementedAgentServer.Vitals(ctx, req)
 	}
@@ -74,7 +72,7 @@ func (a *server) Vitals(ctx context.Context, req *agentpb.VitalsRequest) (*agent
 
 // Check implements agentpb.AgentServer.
 func (a *server) Check(ctx context.Context, req *agentpb.CheckRequest) (*agentpb.CheckResponse, error) {
-	c, ok := a.storage.(shard.Checker)
+	c, ok := a.database.(shard.Checker)
 	if !ok {
 		return a.UnimplementedAgentServer.Check(ctx, req)
 	}
@@ -86,7 +84,7 @@ func (a *server) Check(ctx context.Context, req *agentpb.CheckRequest) (*agentpb
 func (a *server) LimitCopying(
 	ctx context.Context, req *agentpb.LimitCopyingRequest,
 ) (*agentpb.LimitCopyingResponse, error) {
-	t, ok := a.storage.(shard.Throttler)
+	t, ok := a.database.(shard.Throttler)
 	if !ok {
 		return a.UnimplementedAgentServer.LimitCopying(ctx, req)
 	}
@@ -97,7 +95,7 @@ func (a *server) LimitCopying(
 func (a *server) PrepareYield(
 	ctx context.Context, req *agentpb.PrepareYieldRequest,
 ) (*agentpb.PrepareYieldResponse, error) {
-	s, ok := a.storage.(shard.Supervisor)
+	s, ok := a.database.(shard.Supervisor)
 	if !ok {
 		return a.UnimplementedAgentServer.PrepareYield(ctx, req)
 	}
@@ -107,7 +105,7 @@ func (a *server) PrepareYield(
 
 // SetPaused implements agentpb.AgentServer.
 func (a *server) SetPaused(ctx context.Context, req *agentpb.SetPausedRequest) (*agentpb.SetPausedResponse, error) {
-	s, ok := a.storage.(shard.Supervisor)
+	s, ok := a.database.(shard.Supervisor)
 	if !ok {
 		return a.UnimplementedAgentServer.SetPaused(ctx, req)
 	}
@@ -116,7 +114,7 @@ func (a *server) SetPaused(ctx context.Context, req *agentpb.SetPausedRequest) (
 
 // BackUp implements agentpb.AgentServer.
 func (a *server) BackUp(ctx context.Context, req *agentpb.BackUpRequest) (*agentpb.BackUpResponse, error) {
-	s, ok := a.storage.(shard.Archiver)
+	s, ok := a.database.(shard.Archiver)
 	if !ok {
 		return a.UnimplementedAgentServer.BackUp(ctx, req)
 	}
@@ -127,7 +125,7 @@ func (a *server) BackUp(ctx context.Context, req *agentpb.BackUpRequest) (*agent
 func (a *server) ListBackups(
 	ctx context.Context, req *agentpb.ListBackupsRequest,
 ) (*agentpb.ListBackupsResponse, error) {
-	s, ok := a.storage.(shard.Archiver)
+	s, ok := a.database.(shard.Archiver)
 	if !ok {
 		return a.UnimplementedAgentServer.ListBackups(ctx, req)
 	}
@@ -137,7 +135,7 @@ func (a *server) ListBackups(
 
 // Replace implements agentpb.AgentServer.
 func (a *server) Replace(ctx context.Context, req *agentpb.ReplaceRequest) (*agentpb.ReplaceResponse, error) {
-	r, ok := a.storage.(shard.Replacer)
+	r, ok := a.database.(shard.Replacer)
 	if !ok {
 		return a.UnimplementedAgentServer.Replace(ctx, req)
 	}
@@ -147,7 +145,7 @@ func (a *server) Replace(ctx context.Context, req *agentpb.ReplaceRequest) (*age
 
 // Discard implements agentpb.AgentServer.
 func (a *server) Discard(ctx context.Context, req *agentpb.DiscardRequest) (*agentpb.DiscardResponse, error) {
-	r, ok := a.storage.(shard.Replacer)
+	r, ok := a.database.(shard.Replacer)
 	if !ok {
 		return a.UnimplementedAgentServer.Discard(ctx, req)
 	}
@@ -156,7 +154,7 @@ func (a *server) Discard(ctx context.Context, req *agentpb.DiscardRequest) (*age
 
 // Switch implements agentpb.AgentServer.
 func (a *server) Switch(ctx context.Context, req *agentpb.SwitchRequest) (*agentpb.SwitchResponse, error) {
-	r, ok := a.storage.(shard.Replacer)
+	r, ok := a.database.(shard.Replacer)
 	if !ok {
 		return a.UnimplementedAgentServer.Switch(ctx, req)
 	}
@@ -166,7 +164,7 @@ func (a *server) Switch(ctx context.Context, req *agentpb.SwitchRequest) (*agent
 
 // SplitKey implements agentpb.AgentServer.
 func (a *server) SplitKey(ctx context.Context, req *agentpb.SplitKeyRequest) (*agentpb.SplitKeyResponse, error) {
-	s, ok := a.storage.(shard.Splitter)
+	s, ok := a.database.(shard.Splitter)
 	if !ok {
 		return a.UnimplementedAgentServer.SplitKey(ctx, req)
 	}
@@ -176,7 +174,7 @@ func (a *server) SplitKey(ctx context.Context, req *agentpb.SplitKeyRequest) (*a
 
 // PrepareCut implements agentpb.AgentServer.
 func (a *server) PrepareCut(ctx context.Context, req *agentpb.PrepareCutRequest) (*agentpb.PrepareCutResponse, error) {
-	s, ok := a.storage.(shard.Splitter)
+	s, ok := a.database.(shard.Splitter)
 	if !ok {
 		return a.UnimplementedAgentServer.PrepareCut(ctx, req)
 	}
@@ -185,7 +183,7 @@ func (a *server) PrepareCut(ctx context.Context, req *agentpb.PrepareCutRequest)
 
 // Cut implements agentpb.AgentServer.
 func (a *server) Cut(ctx context.Context, req *agentpb.CutRequest) (*agentpb.CutResponse, error) {
-	s, ok := a.storage.(shard.Splitter)
+	s, ok := a.database.(shard.Splitter)
 	if !ok {
 		return a.UnimplementedAgentServer.Cut(ctx, req)
 	}
@@ -196,7 +194,7 @@ func (a *server) Cut(ctx context.Context, req *agentpb.CutRequest) (*agentpb.Cut
 func (a *server) AdvanceStamps(
 	ctx context.Context, req *agentpb.AdvanceStampsRequest,
 ) (*agentpb.AdvanceStampsResponse, error) {
-	s, ok := a.storage.(shard.Stamper)
+	s, ok := a.database.(shard.Stamper)
 	if !ok {
 		return a.UnimplementedAgentServer.AdvanceStamps(ctx, req)
 	}
@@ -206,7 +204,7 @@ func (a *server) AdvanceStamps(
 
 // SetAside implements agentpb.AgentServer.
 func (a *server) SetAside(ctx context.Context, req *agentpb.SetAsideRequest) (*agentpb.SetAsideResponse, error) {
-	k, ok := a.storage.(shard.Keeper)
+	k, ok := a.database.(shard.Keeper)
 	if !ok {
 		return a.UnimplementedAgentServer.SetAside(ctx, req)
 	}
@@ -215,7 +213,7 @@ func (a *server) SetAside(ctx context.Context, req *agentpb.SetAsideRequest) (*a
 
 // ListKept implements agentpb.AgentServer.
 func (a *server) ListKept(ctx context.Context, req *agentpb.ListKeptRequest) (*agentpb.ListKeptResponse, error) {
-	k, ok := a.storage.(shard.Keeper)
+	k, ok := a.database.(shard.Keeper)
 	if !ok {
 		return a.UnimplementedAgentServer.ListKept(ctx, req)
 	}
@@ -225,7 +223,7 @@ func (a *server) ListKept(ctx context.Context, req *agentpb.ListKeptRequest) (*a
 
 // DeleteKept implements agentpb.AgentServer.
 func (a *server) DeleteKept(ctx context.Context, req *agentpb.DeleteKeptRequest) (*agentpb.DeleteKeptResponse, error) {
-	k, ok := a.storage.(shard.Keeper)
+	k, ok := a.database.(shard.Keeper)
 	if !ok {
 		return a.UnimplementedAgentServer.DeleteKept(ctx, req)
 	}
@@ -234,7 +232,7 @@ func (a *server) DeleteKept(ctx context.Context, req *agentpb.DeleteKeptRequest)
 
 // Salvage implements agentpb.AgentServer.
 func (a *server) Salvage(ctx context.Context, req *agentpb.SalvageRequest) (*agentpb.SalvageResponse, error) {
-	s, ok := a.storage.(shard.Salvager)
+	s, ok := a.database.(shard.Salvager)
 	if !ok {
 		return a.UnimplementedAgentServer.Salvage(ctx, req)
 	}
@@ -263,16 +261,21 @@ func (a *server) decode(m *agentpb.Copy) shard.Copy {
 		}
 		return leads
 	}
-	c.Notify = func() {
+	c.Notify = a.notifier(c.ID)
+	return c
+}
+
+// notifier returns the function that sends a shard to the Watch stream.
+func (a *server) notifier(id shard.ID) func() {
+	return func() {
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		a.notified[m.GetShard()] = true
+		a.notified[uint32(id)] = true
 		select {
 		case a.session.notify <- struct{}{}:
 		default:
 		}
 	}
-	return c
 }
 
 // RestartDeferrer is an optional interface of a storage whose restarts are not decided by its method Configure. The
@@ -284,11 +287,11 @@ type RestartDeferrer interface {
 
 // Configure implements agentpb.AgentServer.
 func (a *server) Configure(ctx context.Context, req *agentpb.ConfigureRequest) (*agentpb.ConfigureResponse, error) {
-	c, ok := a.storage.(shard.Configurable)
+	c, ok := a.database.(shard.Configurable)
 	if !ok {
 		return a.UnimplementedAgentServer.Configure(ctx, req)
 	}
-	if d, ok := a.storage.(RestartDeferrer); ok {
+	if d, ok := a.database.(RestartDeferrer); ok {
 		d.DeferRestarts(req.Config.GetDeferRestarts())
 	}
 	err := c.Configure(ctx, agentwire.DecodeConfig(req.Config))
@@ -300,7 +303,7 @@ func (a *server) Configure(ctx context.Context, req *agentpb.ConfigureRequest) (
 
 // Verify implements agentpb.AgentServer.
 func (a *server) Verify(ctx context.Context, req *agentpb.VerifyRequest) (*agentpb.VerifyResponse, error) {
-	c, ok := a.storage.(shard.Configurable)
+	c, ok := a.database.(shard.Configurable)
 	if !ok {
 		return a.UnimplementedAgentServer.Verify(ctx, req)
 	}
@@ -310,7 +313,7 @@ func (a *server) Verify(ctx context.Context, req *agentpb.VerifyRequest) (*agent
 
 // Drill implements agentpb.AgentServer.
 func (a *server) Drill(ctx context.Context, req *agentpb.DrillRequest) (*agentpb.DrillResponse, error) {
-	d, ok := a.storage.(shard.Driller)
+	d, ok := a.database.(shard.Driller)
 	if !ok {
 		return a.UnimplementedAgentServer.Drill(ctx, req)
 	}

@@ -15,14 +15,13 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/daemon"
-	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/profile"
 	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
-// Agent manages the servers of one node. It may also implement the optional interfaces of package shard.
+// Agent manages the servers of one node. It must also implement either shard.Storage or shard.Raft, and may implement
+// the optional interfaces of package shard.
 type Agent interface {
-	shard.Storage
 	// Reports describes the servers of this node. It must not wait for a server or its disk.
 	Reports() []health.Report
 	// Close stops the servers. Main calls it once, after the shards that this node leads have been handed over.

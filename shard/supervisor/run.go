@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/agent"
 	"github.com/cairndb/cairn/shard/hosts"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
@@ -90,11 +91,22 @@ func (p program[C, P, A]) run(ctx context.Context, own C, socketGroup int, print
 		defer s.Close()
 	}
 	log.Info("agent started", "version", p.Version, "group", cfg.Group, "listen", cfg.Listen, "http", cfg.HTTP)
-	if err := agent.ServeShared(ctx, cfg.socket(), socketGroup, a); err != nil {
+	if err := serve(ctx, cfg.socket(), socketGroup, a); err != nil {
 		return err
 	}
 	log.Info("stopping the servers")
 	return a.Close(context.WithoutCancel(ctx))
+}
+
+// serve lets the node of this machine manage the agent's copies until ctx ends.
+func serve(ctx context.Context, socket string, gid int, a Agent) error {
+	switch database := a.(type) {
+	case shard.Storage:
+		return agent.ServeShared(ctx, socket, gid, database)
+	case shard.Raft:
+		return agent.ServeRaftShared(ctx, socket, gid, database)
+	}
+	return fmt.Errorf("the agent %T implements neither shard.Storage nor shard.Raft", a)
 }
 
 // keepPrivate takes the agent's files away from their group, now and until ctx ends. The kubelet can apply a pod's

@@ -64,7 +64,6 @@ type Facts struct {
 	Campaigns  bool                    // the replica is a candidate in Term after a hand-over; see Standing
 	Successor  base.ReplicaID          // the replica that should take over; 0: none
 	Down       []base.ReplicaID        // replicas whose node does not support this one
-	Elected    Elected                 // only if the database elects its leaders
 
 	StopForCut bool   // a split or merge waits for the leader to stop
 	Impairment string // why the local copy fails requests that another leader could serve, or ""
@@ -166,6 +165,8 @@ type Copy struct {
 	//
 	// Invariant: confirmedGeneration <= Facts.Descriptor.Generation. It does not decrease while the copy leads.
 	confirmedGeneration uint64
+	// addressChanged reports that a member has got a new endpoint since the last Confirm began.
+	addressChanged bool
 	// failedGeneration is the latest generation whose Confirm has failed.
 	failedGeneration uint64
 	// yieldedAt is the position at which the copy has stopped for a hand-over, or nil.
@@ -183,8 +184,6 @@ type Copy struct {
 	// Follow is repeated.
 	followedEpoch uint64
 	followedAs    duty
-	// memberGeneration is the generation that the copy knows, if the database elects its leaders.
-	memberGeneration uint64
 	// endedEpoch is the latest epoch in which the copy was chosen to lead before its storage restarted, or that it has
 	// given up (see blocksRepair).
 	//
@@ -280,6 +279,16 @@ func (c *Copy) OnConfirmed(epoch, generation uint64) {
 	}
 }
 
+// OnAddressChanged records that the database of another replica has a new endpoint. A leader then repeats Confirm.
+func (c *Copy) OnAddressChanged() { c.addressChanged = c.chosen }
+
+// OnConfirming records that a call of Confirm is about to pass the present endpoints on. It reports whether one of them
+// has changed. If the call then fails, the caller must call OnAddressChanged again.
+func (c *Copy) OnConfirming() (addressChanged bool) {
+	addressChanged, c.addressChanged = c.addressChanged, false
+	return addressChanged
+}
+
 // OnYielded records that the local copy has stopped at the given position, which the successor has reached. If the copy
 // could not stop, p is nil, and it has to lead again.
 func (c *Copy) OnYielded(epoch uint64, p *Position) {
@@ -316,6 +325,6 @@ func (c *Copy) Serves(f Facts) bool {
 // Confirmed reports whether the members that the current descriptor lists acknowledge writes, so that the next change
 // of members is safe.
 func (c *Copy) Confirmed(f Facts) bool {
-	return (c.Serves(f) || c.isElected(f)) && c.confirmedGeneration >= desc.GenerationIgnoringFloor(f.Descriptor) &&
+	return c.Serves(f) && c.confirmedGeneration >= desc.GenerationIgnoringFloor(f.Descriptor) &&
 		!desc.ConvertingAcks(f.Descriptor)
 }

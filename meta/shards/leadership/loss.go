@@ -22,7 +22,7 @@ func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string 
 	last, position, heard := before.ShardLeader, PositionOf(l.Position), PositionOf(l.Heard)
 	var cause string
 	switch {
-	case last == nil || desc.ModeOf(before) == desc.ModeSelfElecting || desc.BeginsLineage(before):
+	case last == nil || desc.BeginsLineage(before):
 		return ""
 	case last.Epoch>>termBits < before.Recovery && !before.Shard.GetForked():
 		cause = "the range was recovered without a quorum"

@@ -20,8 +20,6 @@ func (c *Copy) Next(f Facts) Step {
 	switch {
 	case desc.IsStopped(d) || desc.IsFrozen(d):
 		return whileStopped(d)
-	case desc.ModeOf(d) == desc.ModeSelfElecting:
-		return c.nextIfDatabaseElects(f, last)
 	case FollowsUpstream(d) || f.Campaigns || !f.Leads:
 		return c.whileFollowing(f, last)
 	case last.GetEpoch() < c.epoch:
@@ -41,17 +39,16 @@ func (c *Copy) observe(f Facts) {
 	}
 	if c.epoch != epoch {
 		*c = Copy{
-			epoch:            epoch,
-			followedEpoch:    c.followedEpoch,
-			memberGeneration: c.memberGeneration,
-			endedEpoch:       c.endedEpoch,
-			followedAs:       c.followedAs,
-			relay:            c.relay,
-			trust:            c.trust,
-			returnedAfter:    c.returnedAfter,
-			gaveWayAt:        c.gaveWayAt,
-			failedYield:      c.failedYield,
-			answers:          map[base.ReplicaID]Held{},
+			epoch:         epoch,
+			followedEpoch: c.followedEpoch,
+			endedEpoch:    c.endedEpoch,
+			followedAs:    c.followedAs,
+			relay:         c.relay,
+			trust:         c.trust,
+			returnedAfter: c.returnedAfter,
+			gaveWayAt:     c.gaveWayAt,
+			failedYield:   c.failedYield,
+			answers:       map[base.ReplicaID]Held{},
 		}
 	}
 	if accept := f.Descriptor.GetShard().GetAcceptLoss(); accept != c.acceptLoss {
@@ -131,7 +128,7 @@ func (c *Copy) whileServing(f Facts) Step {
 		return Step{Action: Settle, Epoch: c.epoch}
 	case desc.ConvertingAcks(f.Descriptor):
 		return c.continueConversion(f)
-	case c.confirmedGeneration < desc.GenerationIgnoringFloor(f.Descriptor):
+	case c.confirmedGeneration < desc.GenerationIgnoringFloor(f.Descriptor), c.addressChanged:
 		return Step{Action: Confirm, Epoch: c.epoch}
 	case f.Successor != 0 && f.Successor != f.Replica && pinnedLeader(f.Descriptor) == 0 && f.canLead(f.Successor):
 		return Step{Action: Yield, Epoch: c.epoch, To: f.Successor}

@@ -85,7 +85,8 @@ func rediscoveredShard(d *metapb.RangeDescriptor, plan *metapb.Rediscovery, i in
 	if s.Upstream == "" {
 		d.Shard.Rediscovery = &metapb.ShardRediscovery{History: s.History}
 	}
-	if s.Lineage != 0 { // so that later copies get it too; all epochs of this descriptor belong to it
+	if s.Lineage != 0 && desc.ModeOf(d) != desc.ModeSelfElecting {
+		// Later copies get the lineage too, and all epochs of this descriptor belong to it.
 		d.Shard.Lineage = &metapb.ShardLineage{Id: s.Lineage}
 	}
 	if d.Shard.Dataless { // the tokens also exceed those of an earlier restore of the same snapshot
@@ -98,5 +99,21 @@ func rediscoveredShard(d *metapb.RangeDescriptor, plan *metapb.Rediscovery, i in
 		d.Replicas = append(d.Replicas, r)
 		d.NextReplicaId++
 	}
+	if desc.ModeOf(d) == desc.ModeSelfElecting {
+		adoptMembers(d, s)
+	}
 	return d
+}
+
+// adoptMembers makes the replicas of d stand for the members that a rediscovery has found. Without any, the shard
+// starts a cluster that the members on absent machines cannot take for theirs.
+func adoptMembers(d *metapb.RangeDescriptor, s *metapb.RestoredShard) {
+	if len(s.Members) == 0 {
+		d.Shard.Raft = &metapb.ShardRaft{Cluster: desc.GroupID(d) + d.NextReplicaId}
+		return
+	}
+	d.Shard.Raft = &metapb.ShardRaft{Cluster: s.Lineage, Adopted: true}
+	for i, member := range s.Members {
+		d.Replicas[i].MemberId = member
+	}
 }

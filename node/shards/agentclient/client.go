@@ -188,8 +188,7 @@ func (a *Client) attach(ctx context.Context, restored bool) (*session, error) {
 			agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
 			agentwire.FeatureReplace, agentwire.FeatureSplit, agentwire.FeatureStamp, agentwire.FeatureKeep,
 			agentwire.FeatureSalvage, agentwire.FeatureCredentials, agentwire.FeatureDeclare, agentwire.FeatureDrill,
-			agentwire.FeatureVitals, agentwire.FeatureCheck,
-			agentwire.FeatureDescribe,
+			agentwire.FeatureVitals, agentwire.FeatureCheck, agentwire.FeatureDescribe, agentwire.FeatureRaft,
 		},
 	})
 	switch {

@@ -63,9 +63,7 @@ func (a *Client) Drop(ctx context.Context, id shard.ID) error {
 
 // Status implements shard.Storage.
 func (a *Client) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
-	resp, err := a.client.Status(ctx, &agentpb.StatusRequest{
-		Shards: agentwire.ConvertAll(ids, func(id shard.ID) uint32 { return uint32(id) }),
-	})
+	resp, err := a.client.Status(ctx, &agentpb.StatusRequest{Shards: agentwire.EncodeIDs(ids)})
 	return agentwire.ConvertAll(resp.GetCopies(), agentwire.DecodeStatus), err
 }
 

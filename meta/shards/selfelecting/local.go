@@ -1,0 +1,123 @@
+package selfelecting
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+// This file makes the local storage run the member that the descriptor lists for its node.
+
+// Mode is the way in which a storage creates a member. The values are those of shard.StartMode.
+type Mode int
+
+// The modes.
+const (
+	Join Mode = iota
+	Bootstrap
+	Recover
+)
+
+// StartArgs are the arguments of shard.Raft.Start.
+type StartArgs struct {
+	Cluster, Member uint64
+	Mode            Mode
+	Voters, Peers   []Peer
+}
+
+// rejoins paces the replacements of a member that is lost again and again. Each of them copies all data, and may set
+// the former data aside.
+type rejoins struct {
+	count     int
+	notBefore base.Instant
+}
+
+// LostMember describes a member that cannot continue under its ID.
+const LostMember = "the member has lost its log, and joins again under a new ID"
+
+// OnStarted records that the storage runs a member.
+func (m *Member) OnStarted(args StartArgs) { m.started = args }
+
+// OnRejoining records that the leader has given the local member a new ID.
+func (m *Member) OnRejoining(now base.Instant) {
+	if now.Sub(m.rejoins.notBefore) >= rejoinMemory {
+		m.rejoins.count = 0
+	}
+	m.rejoins.notBefore = now.Add(base.Backoff{Min: minRejoinDelay, Max: maxRejoinDelay}.After(m.rejoins.count))
+	m.rejoins.count++
+}
+
+func (m *Member) runLocalMember(f Facts) Step {
+	if f.isLost() {
+		if f.Now < m.rejoins.notBefore {
+			return Step{Reason: "the member keeps losing its log, so it joins again only after a pause"}
+		}
+		return Step{Action: Rejoin, Member: f.memberID()}
+	}
+	args := startArgs(f)
+	// A stale descriptor must not recover a member that has joined after that recovery.
+	survives := args.Mode == Recover && f.Local != nil && f.Local.Member < args.Member
+	switch {
+	case f.Local != nil && !f.hasOwnMember() && !survives:
+		return Step{Action: Discard}
+	case f.hasOwnMember() && f.Running && m.started.equal(args):
+		return Step{}
+	}
+	for _, p := range args.Voters {
+		if p.Endpoint == "" {
+			node := base.NodeID(desc.ReplicaOfMember(f.Descriptor, p.Member).NodeId)
+			return Step{Reason: fmt.Sprintf("the database's endpoint on %s is unknown", node)}
+		}
+	}
+	return Step{Action: Start, Start: args}
+}
+
+// isLost reports whether the local member may have forgotten a vote or an entry.
+//
+// A crash during the first Start leaves open whether the member has ever run. Such a member counts as lost only if the
+// cluster has had a leader. Otherwise a power failure could keep a new shard from ever starting.
+func (f *Facts) isLost() bool {
+	if f.hasOwnMember() {
+		return f.Local.Lost
+	}
+	return f.Claim.Member == f.memberID() && (f.Claim.Exists || !f.Claim.Creating && hasHadLeader(f.Descriptor))
+}
+
+// startArgs derives the arguments of Start from the descriptor. Neither the replicas nor their member IDs change before
+// a shard has had a leader, so all its first members bootstrap with the same voters.
+func startArgs(f Facts) StartArgs {
+	d := f.Descriptor
+	own, origin := desc.Replica(d, f.Replica), d.Shard.GetRaft()
+	args := StartArgs{Cluster: desc.RaftCluster(d), Member: desc.MemberID(own)}
+	for _, r := range d.Replicas {
+		if p := f.peer(r); p.Endpoint != "" {
+			args.Peers = append(args.Peers, p)
+		}
+	}
+	switch {
+	case hasHadLeader(d), origin.GetAdopted():
+	case origin.GetSurvivor() == args.Member:
+		args.Mode, args.Voters = Recover, []Peer{f.peer(own)}
+	case origin.GetSurvivor() == 0 && shouldVote(own):
+		args.Mode = Bootstrap
+		for _, r := range d.Replicas {
+			if shouldVote(r) {
+				args.Voters = append(args.Voters, f.peer(r))
+			}
+		}
+	}
+	return args
+}
+
+func (a StartArgs) equal(b StartArgs) bool {
+	return a.Cluster == b.Cluster && a.Member == b.Member && a.Mode == b.Mode && slices.Equal(a.Peers, b.Peers)
+}
+
+// shouldVote reports whether a replica is a voter, and remains one after the swap that may be in progress.
+func shouldVote(r *metapb.Replica) bool {
+	inNew, _ := desc.Votes(r.GetRole())
+	return inNew
+}
