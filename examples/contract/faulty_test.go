@@ -96,6 +96,7 @@ func (f *faulty) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard
 }
 
 func (f *faulty) Confirm(ctx context.Context, c shard.Copy) error {
+	f.with(func(f *faults) { f.latest = c })
 	return f.call(ctx, "Confirm", func() error { return f.DB.Confirm(ctx, c) })
 }
 

@@ -54,6 +54,8 @@ func TestAllFieldsAreEncoded(t *testing.T) {
 		Progress    shard.Progress
 		Cut         shard.Cut
 		Description shard.Description
+		RaftMember  shard.RaftMember
+		RaftStatus  shard.RaftStatus
 	}
 	var want values
 	fill(reflect.ValueOf(&want).Elem(), new(int))
@@ -62,6 +64,7 @@ func TestAllFieldsAreEncoded(t *testing.T) {
 		DecodeBackup(EncodeBackup(want.Backup)),
 		DecodeReplacement(EncodeReplacement(want.Replacement)), DecodeProgress(EncodeProgress(want.Progress)),
 		DecodeCut(EncodeCut(want.Cut)), DecodeDescription(EncodeDescription(want.Description)),
+		DecodeRaftMember(EncodeRaftMember(want.RaftMember)), DecodeRaftStatus(EncodeRaftStatus(want.RaftStatus)),
 	}); !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}

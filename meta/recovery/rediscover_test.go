@@ -46,6 +46,25 @@ func wholeAt(epochs ...uint64) (copies []*clusterpb.FoundCopy) {
 	return copies
 }
 
+func TestRediscoveryAdoptsMembersOfTheLatestRaftCluster(t *testing.T) {
+	f := restoredGroup(metapb.ShardPartition_SHARD_PARTITION_UNSPECIFIED)
+	f.Group.ShardGroup.Election = metapb.ShardElection_SHARD_ELECTION_DATABASE
+	f.Copies = []*clusterpb.FoundCopy{
+		{NodeId: 1, Whole: true, Accepted: 90, Lineage: 70, Member: 1}, // it has missed a recovery
+		{NodeId: 2, Whole: true, Accepted: 1<<40 | 5, Lineage: 71, Member: 1_000_005},
+		{NodeId: 3, Whole: true, Accepted: 1<<40 | 5, Lineage: 71, Member: 1_000_006},
+	}
+	plan, _ := Rediscover(f)
+	f.Group.State = metapb.KeyspaceState_KEYSPACE_STATE_CREATING
+	f.Group.Rediscovery.Shards = []*metapb.RestoredShard{plan.Shards[0].Shard}
+	d := reshard.InitialShard(f.Group, 0)
+	got := fmt.Sprint(desc.RaftCluster(d), d.Shard.Raft.Adopted, len(d.Replicas),
+		desc.ReplicaOfMember(d, 1_000_005).GetNodeId(), desc.ReplicaOfMember(d, 1_000_006).GetNodeId())
+	if want := "71 true 2 2 3"; got != want || d.NextReplicaId <= 1_000_006 {
+		t.Errorf("got the cluster, its adoption, the number of replicas and their nodes %q, want %q: %v", got, want, d)
+	}
+}
+
 func TestRediscoveryNeedsProofOrConsent(t *testing.T) {
 	withoutThird := func(f *RediscoveryFacts) { f.Hosts, f.Request.Without = f.Hosts[:2], []string{"db3"} }
 	withoutTwoMore := func(f *RediscoveryFacts) {
@@ -101,9 +120,9 @@ func TestRediscoveryNeedsProofOrConsent(t *testing.T) {
 		{"a copy of another kind of group", wholeAt(7, 7, 7), func(f *RediscoveryFacts) {
 			f.Copies[0].Shard = 4
 		}, "does not fit"},
-		{"a database that elects", wholeAt(7, 7, 7), func(f *RediscoveryFacts) {
+		{"a database that elects, and so keeps its own quorum", wholeAt(7), func(f *RediscoveryFacts) {
 			f.Group.ShardGroup.Election = metapb.ShardElection_SHARD_ELECTION_DATABASE
-		}, "own list of members"},
+		}, ""},
 	} {
 		f := restoredGroup(metapb.ShardPartition_SHARD_PARTITION_UNSPECIFIED)
 		f.Copies = tc.copies

@@ -18,15 +18,15 @@ import (
 // monitor reads the status of one storage's copies, and throttles the transfer of data to new copies. It reads a copy's
 // status when the storage asks for that, regularly while the copy is in use, and rarely otherwise.
 type monitor struct {
-	host      *host
-	registry  *registry
-	group     *localGroup
-	resizer   *resizer
-	rate      *copyRate
-	addresses addressWatch
-	notified  chan struct{} // wakes run; capacity 1
+	host     *host
+	registry *registry
+	group    *localGroup
+	resizer  *resizer
+	rate     *copyRate
+	notified chan struct{} // wakes run; capacity 1
 
 	// Only the goroutine of run uses these fields.
+	addresses addressWatch
 	listedAll bool         // the storage has listed all its copies
 	sweep     []*localCopy // the copies not yet read in the current round over all copies
 

@@ -104,6 +104,9 @@ func (s *Shards) Start() {
 	for _, v := range s.host.store.Views() {
 		s.getOrCreateCopy(v.Descriptor)
 	}
+	for _, m := range s.monitors {
+		m.addresses.check()
+	}
 	parts := s.registry.start()
 	for _, c := range s.registry.all() {
 		c.mu.Lock()

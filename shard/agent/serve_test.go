@@ -330,7 +330,7 @@ func TestAttachReturnsDescription(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer file.close()
-	a, req := &server{storage: cache{}, file: file}, &agentpb.AttachRequest{Versions: []uint32{agentwire.Version}}
+	a, req := &server{database: cache{}, file: file}, &agentpb.AttachRequest{Versions: []uint32{agentwire.Version}}
 	if resp, err := a.Attach(t.Context(), req); resp.GetDescription().GetName() != "cache" {
 		t.Errorf("got %v and error %v, want the description", resp, err)
 	}
