@@ -41,7 +41,8 @@ func TestRecoveryIsRefusedWhileItCouldDoHarm(t *testing.T) {
 		{"data only on a stopped node", []*clusterpb.CopyStatus{empty(1), empty(2)}, "start the nodes"},
 		{"no data at all", []*clusterpb.CopyStatus{empty(1), empty(2), empty(3)}, "mayElect=false <nil>"},
 	} {
-		mayElect, err := selfelecting.CheckRecovery(&clusterpb.ShardStatus{Descriptor_: threeVoters(), Copies: tc.copies})
+		st := &clusterpb.ShardStatus{Descriptor_: threeVoters(), Copies: tc.copies}
+		mayElect, err := selfelecting.CheckRecovery(st)
 		if got := fmt.Sprintf("mayElect=%v %v", mayElect, err); !strings.Contains(got, tc.want) {
 			t.Errorf("%s: got %q, want %q", tc.name, got, tc.want)
 		}
