@@ -107,7 +107,7 @@ func (s *raftStorage) deposeStrays() {
 		return
 	}
 	s.host.spawn(func() {
-		ctx, cancel := context.WithTimeout(s.host.ctx, sweepTicks*monitorInterval)
+		ctx, cancel := context.WithTimeout(s.host.ctx, time.Duration(sweepTicks)*monitorInterval)
 		defer cancel()
 		members, _ := s.read(ctx, ids...) // the next sweep tries again
 		for i := range members {
