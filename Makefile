@@ -15,6 +15,8 @@ STATICCHECK := go tool -modfile=tools/gen/go.mod staticcheck
 WEB         := node/console/web
 # A separate module, so that the root does not require Kubernetes.
 KUBE        := cmd/cairn-kube
+# Likewise, so that the root does not require hashicorp/raft.
+RAFTKV      := examples/raftkv
 
 # The harnesses that inject faults use or simulate the Linux kernel. All other packages also compile for macOS.
 LINUX_ONLY := node/e2e|linearizability/(cmd/jepsen|cmd/mutants|jepsen(/.*)?|virtual)
@@ -48,6 +50,10 @@ demo: ## run a small sharded database in three processes; SUITE=splits adds a ho
 build: ## build cairn, its agents for PostgreSQL, Valkey and etcd, and the sample database shardkv into bin/
 	go build -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./cmd/cairn-postgres ./cmd/cairn-valkey ./cmd/cairn-etcd \
 		./examples/shardkv/cmd/shardkv
+
+.PHONY: raftkv
+raftkv: ## build raftkv, the sample database on hashicorp/raft, into bin/
+	go build -C $(RAFTKV) -buildvcs=$(VCS) -o ../../bin/ ./cmd/raftkv
 
 .PHONY: etcdctl
 etcdctl: ## build the unmodified etcdctl into bin/
@@ -95,6 +101,8 @@ lint: ## run gofmt, vet, staticcheck and buf, and check that the generated code 
 	$(STATICCHECK) -tags servers ./...
 	go vet -C $(KUBE) ./...
 	staticcheck=$$(go tool -n -modfile=tools/gen/go.mod staticcheck) && cd $(KUBE) && $$staticcheck ./...
+	go vet -C $(RAFTKV) -tags servers ./...
+	staticcheck=$$(go tool -n -modfile=tools/gen/go.mod staticcheck) && cd $(RAFTKV) && $$staticcheck -tags servers ./...
 	$(BUF) lint
 	tools/proto-check.sh $(BUF)
 

@@ -16,8 +16,9 @@ import (
 // modulePath is the path of the product's module.
 const modulePath = "github.com/cairndb/cairn"
 
-// productModules are the directories of the modules that ship. The rules skip the Go files of all others.
-var productModules = []string{".", "cmd/cairn-kube"}
+// productModules are the directories of the modules that ship, or that users copy. The rules skip the Go files of all
+// others.
+var productModules = []string{".", "cmd/cairn-kube", "examples/raftkv"}
 
 // finding is a violation of a rule: its position, and the fix.
 type finding struct{ where, what string }
