@@ -31,6 +31,7 @@ http:
     - {selector: cairn.cluster.v1.Cluster.ExplainRange, get: "/api/v1/ranges/{range_id}/explain"}
     - {selector: cairn.cluster.v1.Cluster.TransferRange, post: "/api/v1/ranges/{range_id}/transfer", body: "*"}
     - {selector: cairn.cluster.v1.Cluster.ListShards, get: "/api/v1/shard-groups/{group}/shards"}
+    - {selector: cairn.cluster.v1.Cluster.WatchRoutes, get: "/api/v1/shard-groups/{group}/routes"}
     - {selector: cairn.cluster.v1.Cluster.ListShardLoad, get: "/api/v1/shard-groups/{group}/load"}
     - {selector: cairn.cluster.v1.Cluster.ListBackups, get: "/api/v1/shard-groups/{group}/shards/{shard}/backups"}
     - {selector: cairn.cluster.v1.Cluster.BackUpShard, post: "/api/v1/shard-groups/{group}/shards/{shard}/backups", body: "*"}

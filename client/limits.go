@@ -1,6 +1,10 @@
 package client
 
-import "time"
+import (
+	"time"
+
+	"github.com/cairndb/cairn/internal/base"
+)
 
 // Limits of the client, each with its reason.
 const (
@@ -16,12 +20,6 @@ const (
 	// watchQueueBytes limits the updates that the client queues for one watch; the last response may exceed it. It
 	// allows a few thousand events, so that a briefly slow caller does not move to a dedicated stream.
 	watchQueueBytes = 1 << 20 // varies in [1, 1 << 20]
-	// minMajorityWatches is the least number of watches of a majorityWatch. It lets the watch survive the failure of a
-	// node even if the range has got its further voters since the watch began.
-	minMajorityWatches = 2
-	// votersRefreshInterval is the time between two reads by which a majorityWatch that lacks a node looks for new
-	// voters. A client behind a proxy never reaches one, so the reads must be rare.
-	votersRefreshInterval = 30 * time.Second
 	// updateOverheadBytes is the estimated memory overhead of an update or an event.
 	updateOverheadBytes = 128
 	// defaultSessionTTL is the default TTL of a session, as in etcd.
@@ -32,6 +30,16 @@ const (
 	// maxLayouts limits the member lists that a ShardMap remembers in order to share them between shards. It is enough
 	// for all combinations of members in a cluster of ten nodes.
 	maxLayouts = 4096 // varies in [1, 4096]
+	// routeSilence is how long a ShardMap waits for its node's next heartbeat. It is shorter than the failover of a
+	// silent node. A false alarm costs little, because the map resumes with only the changes. While no node sends an
+	// update, the time doubles up to maxRouteSilence, which exceeds a node's own time-out.
+	routeSilence    = base.RouteHeartbeatInterval * 3 / 2
+	maxRouteSilence = 12 * time.Second
+	// immediateStreams is the number of other nodes that a ShardMap tries without a pause, because a whole zone may
+	// have failed. otherNodeWait is how long it waits for the connection to each. A slower connection still completes,
+	// and is used by a later attempt.
+	immediateStreams = 3
+	otherNodeWait    = 250 * time.Millisecond
 	// shardCacheInterval is the minimum time between two writes of a ShardMap's cache file. An older file only means
 	// more changes to fetch.
 	shardCacheInterval = 30 * time.Second // varies in [time.Second, 30 * time.Second]

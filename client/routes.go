@@ -117,6 +117,20 @@ func (r *routes) learn(keyspace string, assumed location, reported *clusterpb.Ro
 	assert.Debug(len(r.leaders) <= r.limit && len(r.nodes) <= maxNodes, "the cache of routes exceeds its limits")
 }
 
+// learnNodes caches the addresses from a stream of routes.
+func (r *routes) learnNodes(nodes []*clusterpb.RoutedNode) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, n := range nodes {
+		makeRoom(r.nodes, maxNodes)
+		if n.Address == "" {
+			delete(r.nodes, base.NodeID(n.NodeId))
+		} else {
+			r.nodes[base.NodeID(n.NodeId)] = n.Address
+		}
+	}
+}
+
 // put caches descriptors that a node has attached to an error.
 func (r *routes) put(ds []*metapb.RangeDescriptor) {
 	r.mu.Lock()

@@ -10,8 +10,8 @@ import (
 	"math"
 	"slices"
 	"sync"
+	"sync/atomic"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -24,7 +24,7 @@ var ErrNoShardGroup = errors.New("no such shard group: list the groups with cair
 // ErrNoShard reports that the map of a partitioned group has no shard with the given ID.
 var ErrNoShard = errors.New("no such shard: it may have been split or merged, so route by key")
 
-// ShardMap is the routing map of a shard group. It answers from memory, and watches the cluster's index for changes. A
+// ShardMap is the routing map of a shard group. It answers from memory, and follows the cluster's stream of routes. A
 // route is a hint: a copy that does not lead must refuse the request, and should return the leader that it knows. A
 // [Router] follows such redirects.
 //
@@ -38,6 +38,7 @@ type ShardMap struct {
 	client    *Client
 	group     string
 	cachePath string
+	inContact atomic.Bool
 
 	mu      sync.RWMutex
 	table   *shardTable
@@ -55,6 +56,7 @@ type ShardRoute struct {
 	Leader shard.Member   // clients connect to its Endpoint
 	Copies []shard.Member // the leader, its followers and the observers, but no witness; callers must not modify it
 
+	CatchingUp []uint64   // Replica of each copy that is being added, or is out of sync; callers must not modify it
 	Generation uint64     // increases with each change that the index reports
 	Span       shard.Span // the routing keys of the shard; zero in a modulo group
 }
@@ -94,23 +96,30 @@ func (c *Client) ShardMap(ctx context.Context, group, cache string) (*ShardMap, 
 		unsaved:   make(chan struct{}, 1),
 	}
 	m.table = readShardCache(cache, group)
-	if m.table == nil {
+	isCached := m.table != nil
+	if !isCached {
 		m.table = &shardTable{}
-		err := m.load(ctx)
-		if err == nil {
-			_, err = m.loadEndpoints(ctx)
+	}
+	starting, stopWaiting := context.WithCancel(ctx)
+	defer stopWaiting()
+	starting, cancel := c.withDeadline(starting)
+	defer cancel()
+	reports := make(chan error)
+	follower := &routeFollower{m: m, report: func(err error) {
+		select {
+		case reports <- err:
+		case <-starting.Done():
 		}
-		if errors.Is(err, rpctypes.ErrPermissionDenied) {
-			err = fmt.Errorf(
-				"%w: the map needs the role viewer: an admin grants it with cairn user grant USER --role viewer", err)
-		}
-		if err != nil {
+	}}
+	ctx, m.cancel = context.WithCancel(context.Background())
+	m.wg.Go(func() { follower.run(ctx) })
+	if !isCached {
+		if err := awaitFirstUpdate(starting, reports); err != nil {
+			stopWaiting()
+			m.Close()
 			return nil, fmt.Errorf("shard group %s: %w", group, err)
 		}
 	}
-	ctx, m.cancel = context.WithCancel(context.Background())
-	m.wg.Go(func() { keepWatching(ctx, m.watchIndex) })
-	m.wg.Go(func() { keepWatching(ctx, m.watchEndpoints) })
 	if cache != "" {
 		m.wg.Go(func() { m.keepSaving(ctx) })
 	}
@@ -137,8 +146,8 @@ func (m *ShardMap) Len() int {
 	return len(m.table.entries) + len(m.table.spans.byID)
 }
 
-// All returns the routes of all shards, ordered by key, or by ID in a modulo group. Shortly after a split or a merge,
-// their spans may overlap or leave a gap. So use [ScanShards] to read from all shards.
+// All returns the routes of all shards, ordered by key, or by ID in a modulo group. After a call of Heal, their spans
+// may overlap, and the shards may split at any time. So use [ScanShards] to read from all shards.
 func (m *ShardMap) All() (routes []ShardRoute) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -179,6 +188,21 @@ func (m *ShardMap) Route(id shard.ID) ShardRoute {
 	defer m.mu.RUnlock()
 	return m.table.route(id)
 }
+
+// Healthy returns those copies of a route that have caught up, and whose node and database are up. The cluster needs a
+// few seconds to notice a failure. Healthy does not know how far a follower lags, nor whether a single copy has failed
+// while the others on its node work. A map from the cache file has no healthy copies until it reaches the cluster.
+func (m *ShardMap) Healthy(r ShardRoute) []shard.Member {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return slices.DeleteFunc(slices.Clone(r.Copies), func(c shard.Member) bool {
+		return !m.table.isUp[c.Node] || slices.Contains(r.CatchingUp, c.Replica)
+	})
+}
+
+// InContact reports whether the map is receiving changes from a node that is in contact with the cluster. It turns
+// false within about 1.5 s of a failure.
+func (m *ShardMap) InContact() bool { return m.inContact.Load() }
 
 // Observer is a copy that never leads, and that may serve stale reads.
 type Observer struct {

@@ -19,7 +19,7 @@ import (
 type shardCache struct {
 	Name        string
 	Group       groupID
-	Revision    int64
+	Cursor      string
 	Endpoints   map[uint64]string
 	Layouts     []layout
 	Epochs      []uint64 // by shard
@@ -67,7 +67,7 @@ func newShardCache(name string, t *shardTable) *shardCache {
 		Partition:   t.partition,
 		Name:        name,
 		Group:       t.group,
-		Revision:    t.revision,
+		Cursor:      t.cursor,
 		Endpoints:   t.endpoints,
 		Layouts:     []layout{{}},
 		Epochs:      make([]uint64, len(t.entries)),
@@ -122,7 +122,7 @@ func readShardCache(path, name string) *shardTable {
 	}
 	t := &shardTable{
 		group:     c.Group,
-		revision:  c.Revision,
+		cursor:    c.Cursor,
 		partition: c.Partition,
 		endpoints: c.Endpoints,
 		entries:   make([]shardEntry, len(c.Epochs)),

@@ -12,11 +12,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"google.golang.org/protobuf/proto"
 	"pgregory.net/rapid"
 
-	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -32,17 +30,18 @@ func spanRoute(id shard.ID, start, end string, epoch shard.Epoch, node uint64) S
 	return ShardRoute{ID: id, Span: span, Epoch: epoch, Leader: leader, Copies: []shard.Member{leader}}
 }
 
-// published returns the update with which the index reports a route.
-func published(r ShardRoute) Update {
-	value, _ := proto.Marshal(&metapb.RangeDescriptor{
-		Start:       []byte(r.Span.Start),
-		End:         []byte(r.Span.End),
-		Generation:  r.Generation,
-		Shard:       &metapb.ShardSettings{Id: uint32(r.ID)},
-		Replicas:    []*metapb.Replica{{ReplicaId: r.Leader.Replica, NodeId: r.Leader.Node}},
-		ShardLeader: &metapb.ShardLeader{Epoch: uint64(r.Epoch), ReplicaId: r.Leader.Node, Endpoint: r.Leader.Endpoint},
-	})
-	return Update{Revision: 7, Events: []Event{{KeyValue: KeyValue{Value: value}}}}
+// published returns the update with which a node reports a route.
+func published(r ShardRoute) *clusterpb.WatchRoutesResponse {
+	return &clusterpb.WatchRoutesResponse{Routes: []*clusterpb.ShardRoute{{
+		Shard:          uint32(r.ID),
+		Start:          []byte(r.Span.Start),
+		End:            []byte(r.Span.End),
+		Epoch:          uint64(r.Epoch),
+		Generation:     r.Generation,
+		LeaderNodeId:   r.Leader.Node,
+		LeaderEndpoint: r.Leader.Endpoint,
+		Copies:         []*clusterpb.RoutedCopy{{ReplicaId: r.Leader.Replica, NodeId: r.Leader.Node, Voter: true}},
+	}}}
 }
 
 func spanMap(routes ...ShardRoute) *ShardMap {
@@ -183,20 +182,6 @@ func FuzzRefusalChangesOnlyItsSpan(f *testing.F) {
 			t.Errorf("route of %q after the refusal %+v: got %+v, want %+v", key, e, got, before)
 		}
 	})
-}
-
-func TestOnlyDropReloadsPartitionedMap(t *testing.T) {
-	m := spanMap(spanRoute(1, "", "m", 5, 1), spanRoute(2, "m", "", 5, 1))
-	deletion := func(end string) Update {
-		key := string(route.IndexKey(100, []byte(end)))
-		return Update{Events: []Event{{Deleted: true, KeyValue: KeyValue{Key: key}}}}
-	}
-	if !m.update(deletion("m")) || m.Find("a").ID != 1 {
-		t.Errorf("after a merge: got a reload, or the route %+v; want the old route", m.Find("a"))
-	}
-	if m.update(deletion("")) {
-		t.Error("after a drop: got no reload")
-	}
 }
 
 func TestAwaitAcrossSplit(t *testing.T) {

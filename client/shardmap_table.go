@@ -2,11 +2,10 @@ package client
 
 import (
 	"encoding/binary"
+	"maps"
 	"slices"
 
-	"google.golang.org/protobuf/proto"
-
-	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/shard"
@@ -16,11 +15,12 @@ import (
 // cluster takes 24 bytes.
 type shardTable struct {
 	group     groupID // zero if the group was dropped
-	revision  int64   // revision of the index that the table reflects; 0 if it must be reloaded
+	cursor    string  // of the latest update; empty if there was none
 	partition shard.Partition
 	entries   []shardEntry       // of a modulo group, by shard
 	spans     spanTable          // of a partitioned group
 	endpoints map[uint64]string  // by node; replaced, never modified
+	isUp      map[uint64]bool    // by node
 	layouts   map[string]*layout // recently used layouts, keyed by their node and replica IDs
 }
 
@@ -38,8 +38,22 @@ type shardEntry struct {
 
 // layout is the leader and the copies of a shard. It is immutable, because shards share it and callers keep Copies.
 type layout struct {
-	Leader shard.Member
-	Copies []shard.Member
+	Leader     shard.Member
+	Copies     []shard.Member
+	CatchingUp []uint64
+}
+
+// newShardTable returns a table without routes.
+func newShardTable(g *clusterpb.RoutedGroup) (*shardTable, error) {
+	t := &shardTable{
+		group:     groupID{base.KeyspaceID(g.KeyspaceId), g.CreatedUnixMicros},
+		partition: shard.Partition(g.Partition),
+		entries:   make([]shardEntry, g.Shards),
+	}
+	if t.partition > shard.ByHash || t.partitioned() != (g.Shards == 0) {
+		return nil, errUnknownPartition
+	}
+	return t, nil
 }
 
 func (t *shardTable) partitioned() bool { return t.partition != shard.Modulo }
@@ -72,6 +86,7 @@ func (e shardEntry) route(id shard.ID) ShardRoute {
 		Generation: e.generation,
 		Leader:     e.layout.Leader,
 		Copies:     slices.Clip(e.layout.Copies),
+		CatchingUp: slices.Clip(e.layout.CatchingUp),
 	}
 }
 
@@ -82,11 +97,12 @@ func (t *shardTable) set(r ShardRoute) {
 		key = binary.AppendUvarint(binary.AppendUvarint(key, c.Node), c.Replica)
 	}
 	l := t.layouts[string(key)]
-	if l == nil || l.Leader != r.Leader || !slices.Equal(l.Copies, r.Copies) {
+	if l == nil || l.Leader != r.Leader || !slices.Equal(l.Copies, r.Copies) ||
+		!slices.Equal(l.CatchingUp, r.CatchingUp) {
 		if t.layouts == nil || len(t.layouts) >= maxLayouts {
 			t.layouts = make(map[string]*layout)
 		}
-		l = &layout{r.Leader, r.Copies}
+		l = &layout{r.Leader, r.Copies, r.CatchingUp}
 		t.layouts[string(key)] = l
 	}
 	if e := (shardEntry{r.Epoch, r.Generation, l}); t.partitioned() {
@@ -118,8 +134,7 @@ func (t *shardTable) heal(moved ShardRoute) bool {
 	return true
 }
 
-// inherit adds the routes of the table that t replaces. The index may be older than these routes, and it lacks one half
-// of a split shard until that half is published.
+// inherit adds the routes of the table that t replaces. The index may be older than those that Heal has set.
 func (t *shardTable) inherit(old *shardTable) {
 	for _, s := range old.spans.all() {
 		if t.spans.byID[s.id] == nil {
@@ -130,44 +145,68 @@ func (t *shardTable) inherit(old *shardTable) {
 	}
 }
 
-// apply applies an index entry, and returns its shard. It keeps a newer leader that Heal has recorded.
-func (t *shardTable) apply(entry []byte) (shard.ID, error) {
-	d := &metapb.RangeDescriptor{}
-	if err := proto.Unmarshal(entry, d); err != nil {
-		return 0, err
+// apply applies one response of the stream of routes.
+func (t *shardTable) apply(resp *clusterpb.WatchRoutesResponse) {
+	if len(resp.Nodes) > 0 {
+		t.applyNodes(resp.Nodes)
 	}
-	l := d.ShardLeader
-	r := ShardRoute{ID: shard.ID(base.ShardNumber(d.Start)), Epoch: shard.Epoch(l.GetEpoch()), Generation: d.Generation}
-	if t.partitioned() {
-		r.ID, r.Span = shard.ID(d.Shard.GetId()), shard.Span{Start: string(d.Start), End: string(d.End)}
-		r.Epoch = max(r.Epoch, shard.Epoch(d.Shard.GetEpochFloor()))
+	for _, r := range resp.Routes {
+		t.applyRoute(r)
 	}
-	r.Copies = make([]shard.Member, 0, len(d.Replicas))
-	for _, c := range d.Replicas {
-		if c.Kind == metapb.ReplicaKind_REPLICA_KIND_WITNESS {
-			continue
+	if resp.Complete {
+		t.cursor = resp.Cursor
+	}
+}
+
+func (t *shardTable) applyNodes(nodes []*clusterpb.RoutedNode) {
+	endpoints := map[uint64]string{}
+	maps.Copy(endpoints, t.endpoints)
+	if t.isUp == nil {
+		t.isUp = map[uint64]bool{}
+	}
+	for _, n := range nodes {
+		t.isUp[n.NodeId] = n.Health == clusterpb.RoutedNodeHealth_ROUTED_NODE_HEALTH_UP
+		if n.Endpoint == "" {
+			delete(endpoints, n.NodeId)
+		} else {
+			endpoints[n.NodeId] = n.Endpoint
 		}
+	}
+	if !maps.Equal(endpoints, t.endpoints) {
+		t.setEndpoints(endpoints)
+	}
+}
+
+// applyRoute stores a route. It keeps a newer leader that Heal has recorded.
+func (t *shardTable) applyRoute(sent *clusterpb.ShardRoute) {
+	r := ShardRoute{
+		ID:         shard.ID(sent.Shard),
+		Epoch:      shard.Epoch(sent.Epoch),
+		Copies:     make([]shard.Member, 0, len(sent.Copies)),
+		Generation: sent.Generation,
+		Span:       shard.Span{Start: string(sent.Start), End: string(sent.End)},
+	}
+	for _, c := range sent.Copies {
 		member := shard.Member{
 			Replica:  c.ReplicaId,
 			Node:     c.NodeId,
 			Endpoint: t.endpoints[c.NodeId],
-			Voter:    c.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER,
-			Observer: c.Kind == metapb.ReplicaKind_REPLICA_KIND_OBSERVER,
-		}
-		if d.Shard.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC {
-			member.Voter = c.Sync != metapb.SyncState_SYNC_STATE_UNSPECIFIED
+			Voter:    c.Voter,
+			Observer: c.Observer,
 		}
 		r.Copies = append(r.Copies, member)
-		if c.ReplicaId == l.GetReplicaId() {
+		if c.CatchingUp {
+			r.CatchingUp = append(r.CatchingUp, c.ReplicaId)
+		}
+		if c.NodeId == sent.LeaderNodeId {
 			r.Leader = member
-			r.Leader.Endpoint = l.GetEndpoint()
+			r.Leader.Endpoint = sent.LeaderEndpoint
 		}
 	}
 	if old := t.route(r.ID); old.Epoch > r.Epoch {
 		r.Epoch, r.Leader = old.Epoch, old.Leader
 	}
 	t.set(r)
-	return r.ID, nil
 }
 
 // setEndpoints updates the endpoints of all copies. It need not update layout.Leader, because a leader that restarts
@@ -178,7 +217,7 @@ func (t *shardTable) setEndpoints(endpoints map[uint64]string) {
 	update := func(e *shardEntry) {
 		l, ok := updated[e.layout]
 		if !ok {
-			l = &layout{e.layout.Leader, slices.Clone(e.layout.Copies)}
+			l = &layout{e.layout.Leader, slices.Clone(e.layout.Copies), e.layout.CatchingUp}
 			for j := range l.Copies {
 				l.Copies[j].Endpoint = endpoints[l.Copies[j].Node]
 			}

@@ -2,33 +2,24 @@ package client
 
 import (
 	"context"
-	"encoding/binary"
+	"io"
 	"os"
 	"path/filepath"
 	"reflect"
 	"slices"
 	"testing"
 
-	"google.golang.org/protobuf/proto"
-
-	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/shard"
 )
 
-// indexUpdate returns the update for a shard on the given nodes, of which the first leads.
-func indexUpdate(t testing.TB, id uint32, epoch uint64, nodes ...uint64) Update {
-	d := &metapb.RangeDescriptor{
-		Start:       binary.BigEndian.AppendUint32(nil, id),
-		ShardLeader: &metapb.ShardLeader{Epoch: epoch, ReplicaId: nodes[0], Endpoint: "leader"},
-	}
+// routeUpdate returns the update for a shard on the given nodes, of which the first leads.
+func routeUpdate(id uint32, epoch uint64, nodes ...uint64) *clusterpb.WatchRoutesResponse {
+	r := &clusterpb.ShardRoute{Shard: id, Epoch: epoch, LeaderNodeId: nodes[0], LeaderEndpoint: "leader"}
 	for _, n := range nodes {
-		d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: n, NodeId: n})
+		r.Copies = append(r.Copies, &clusterpb.RoutedCopy{ReplicaId: n, NodeId: n, Voter: true})
 	}
-	value, err := proto.Marshal(d)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return Update{Revision: 7, Events: []Event{{KeyValue: KeyValue{Value: value}}}}
+	return &clusterpb.WatchRoutesResponse{Routes: []*clusterpb.ShardRoute{r}, Complete: true, Cursor: "7"}
 }
 
 func testMap(t testing.TB, shards uint32) *ShardMap {
@@ -39,7 +30,7 @@ func testMap(t testing.TB, shards uint32) *ShardMap {
 			endpoints: map[uint64]string{1: "a", 2: "b"},
 		}}
 	for id := range shards {
-		m.update(indexUpdate(t, id, 5, 1, 2))
+		m.update(routeUpdate(id, 5, 1, 2))
 	}
 	return m
 }
@@ -56,7 +47,7 @@ func TestHealedLeaderSurvivesOlderIndexEntry(t *testing.T) {
 	m.Heal(ShardRoute{ID: 1, Epoch: 7, Leader: shard.Member{Endpoint: "b"}})
 	m.Heal(ShardRoute{ID: 1, Epoch: 6, Leader: shard.Member{Endpoint: "a"}})
 	m.Heal(ShardRoute{ID: 9, Epoch: 8, Leader: shard.Member{Endpoint: "a"}})
-	m.update(indexUpdate(t, 1, 5, 1, 2, 3))
+	m.update(routeUpdate(1, 5, 1, 2, 3))
 	if r := m.Route(1); r.Epoch != 7 || r.Leader.Node != 2 || len(r.Copies) != 3 {
 		t.Errorf("got %+v, want n2 at epoch 7, and three copies", r)
 	}
@@ -74,9 +65,42 @@ func TestReturnedRoutesNeverChange(t *testing.T) {
 	}
 }
 
+func TestHealthyCopiesHaveCaughtUpOnNodeThatIsUp(t *testing.T) {
+	m, u := testMap(t, 1), routeUpdate(0, 5, 1, 2, 3, 4)
+	u.Routes[0].Copies[1].CatchingUp = true
+	u.Nodes = []*clusterpb.RoutedNode{
+		{NodeId: 1, Health: clusterpb.RoutedNodeHealth_ROUTED_NODE_HEALTH_UP},
+		{NodeId: 2, Health: clusterpb.RoutedNodeHealth_ROUTED_NODE_HEALTH_UP},
+		{NodeId: 3, Health: clusterpb.RoutedNodeHealth_ROUTED_NODE_HEALTH_STORAGE_DOWN},
+	}
+	m.update(u)
+	if got := m.Healthy(m.Route(0)); len(got) != 1 || got[0].Node != 1 {
+		t.Errorf("got %+v, want only the copy on n1", got)
+	}
+}
+
+func TestIncompleteUpdateChangesNothing(t *testing.T) {
+	for _, group := range []*clusterpb.RoutedGroup{nil, {KeyspaceId: 101, Shards: 3}} {
+		m, part := testMap(t, 2), routeUpdate(1, 6, 2, 1)
+		m.client = &Client{routes: newRoutes(1)}
+		part.Group, part.Complete, part.Cursor = group, false, ""
+		recv := func() (resp *clusterpb.WatchRoutesResponse, err error) {
+			resp, part = part, nil
+			if resp == nil {
+				return nil, io.ErrUnexpectedEOF
+			}
+			return resp, nil
+		}
+		_, err := (&routeFollower{m: m}).receiveUpdate(recv, func() {})
+		if r := m.Route(1); err == nil || r.Epoch != 5 || m.table.cursor != "7" {
+			t.Errorf("got %+v at the cursor %q, and the error %v; want epoch 5 at 7", r, m.table.cursor, err)
+		}
+	}
+}
+
 func TestCachedMapNeedsNoCluster(t *testing.T) {
 	path, saved := filepath.Join(t.TempDir(), "map"), testMap(t, 3)
-	saved.update(indexUpdate(t, 2, 6, 2, 1))
+	saved.update(routeUpdate(2, 6, 2, 1))
 	if err := newShardCache("orders", saved.table).write(path); err != nil {
 		t.Fatal(err)
 	}
@@ -114,7 +138,7 @@ func TestCachedMapNeedsNoCluster(t *testing.T) {
 }
 
 func BenchmarkShardMap(b *testing.B) {
-	m, u := testMap(b, 100_000), indexUpdate(b, 99_999, 6, 2, 1, 3)
+	m, u := testMap(b, 100_000), routeUpdate(99_999, 6, 2, 1, 3)
 	b.Run("find", func(b *testing.B) {
 		for b.Loop() {
 			m.Find("customer/4711")

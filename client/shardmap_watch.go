@@ -4,98 +4,221 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
+	"time"
 
-	"google.golang.org/protobuf/proto"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/shard"
 )
 
-// A ShardMap has two watches: on the group's entries in the index, and on the node records, which have the endpoints.
-// Only the goroutine of the index watch replaces the table or changes its group and revision, so it reads these without
-// the lock.
+// routeFollower updates a ShardMap from the stream of routes (api/clusterpb/routes.proto). It resumes on another node
+// when its node misses a heartbeat, or reports that it has lost contact. Both take less time than the failover of that
+// node's shards.
+//
+// Only the follower's goroutine replaces the map's table or changes its group and cursor, so it reads these without the
+// lock.
+type routeFollower struct {
+	m *ShardMap
+	// report is called with nil after each update, and with the error of each stream.
+	report func(error)
 
-// keepWatching runs a watch, and restarts it whenever it fails, until ctx ends. Restarts are rare, because a watch
-// survives failures of nodes. Meanwhile the map serves the routes that it has.
-func keepWatching(ctx context.Context, watch func(context.Context)) {
-	for wait := base.ReconnectMin; ctx.Err() == nil; wait = base.ReconnectBackoff.Next(wait) {
-		watch(ctx)
-		pause(ctx, wait)
-	}
+	lastAddr string
+	failures int // consecutive streams that have ended within their first two updates
+	silences int // streams that have timed out since the last update
 }
 
-func (m *ShardMap) watchIndex(ctx context.Context) {
-	if m.load(ctx) != nil {
-		return
-	}
-	o := WatchOptions{Span: indexSpan(m.table.group), From: m.table.revision + 1, Progress: true}
-	for u, err := range m.client.Keyspace(base.KeyspaceMeta.String()).watchMajority(ctx, o) {
-		if errors.Is(err, ErrCompacted) || err == nil && !m.update(u) {
-			m.mu.Lock()
-			m.table.revision = 0 // makes the next load read all routes
-			m.mu.Unlock()
+var (
+	errSilent           = &Unavailable{Cause: errors.New("the node has sent no heartbeat")}
+	errStale            = &Unavailable{Cause: errors.New("the node has lost contact with the cluster")}
+	errUnknownPartition = errors.New("this client does not know the group's kind of partition: upgrade it")
+)
+
+// run follows the stream until ctx ends, or the client is closed. Between two streams, the map serves the routes that
+// it has.
+func (f *routeFollower) run(ctx context.Context) {
+	for ctx.Err() == nil {
+		err := f.followStream(ctx)
+		f.m.inContact.Store(false)
+		if errors.Is(err, ErrNoShardGroup) {
+			f.m.dropGroup()
+		}
+		f.report(err)
+		if errors.Is(err, ErrClosed) {
 			return
 		}
+		f.failures++
+		if err != errSilent { // which has waited already
+			pause(ctx, base.ReconnectBackoff.After(f.failures-immediateStreams))
+		}
 	}
 }
 
-// load reads all routes, unless a watch can bring the table up to date.
-func (m *ShardMap) load(ctx context.Context) error {
-	kv, _, err := m.client.Keyspace(base.KeyspaceSys.String()).Get(ctx, base.KeyspaceRecordPrefix+m.group)
+// followStream applies the updates of one stream, and returns why the stream has ended.
+func (f *routeFollower) followStream(ctx context.Context) error {
+	n, err := f.pickConn(ctx)
 	if err != nil {
 		return err
 	}
-	rec := &metapb.KeyspaceRecord{}
-	if err := proto.Unmarshal(kv.Value, rec); err != nil {
-		return err
+	defer f.m.client.conns.release(n)
+	f.lastAddr = n.addr
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	stopTimer := func() bool { return false }
+	defer func() { stopTimer() }()
+	extend := func() {
+		stopTimer()
+		stopTimer = afterFunc(f.patience(), func() { cancel(errSilent) })
 	}
-	if rec.ShardGroup.GetShards() == 0 || rec.State == metapb.KeyspaceState_KEYSPACE_STATE_DROPPING {
-		if m.table.group != (groupID{}) {
-			m.replace(&shardTable{partition: m.table.partition, entries: make([]shardEntry, len(m.table.entries))})
-		}
-		return ErrNoShardGroup
+	extend()
+	stream, err := clusterpb.NewClusterClient(n.grpcConn).WatchRoutes(
+		metadata.AppendToOutgoingContext(ctx, base.RouteHeader, location{}.hint()),
+		&clusterpb.WatchRoutesRequest{Group: f.m.group, Cursor: f.m.table.cursor})
+	if err == nil {
+		err = f.receive(stream.Recv, extend)
 	}
-	id := groupID{base.KeyspaceID(rec.KeyspaceId), rec.CreatedUnixMicros}
-	if id == m.table.group && m.table.revision != 0 {
-		return nil
+	if context.Cause(ctx) == errSilent {
+		f.silences++
+		return errSilent
 	}
-	t := &shardTable{group: id, partition: shard.Partition(rec.ShardGroup.Partition)}
-	if t.partition > shard.ByHash {
-		return fmt.Errorf("this client does not know the group's kind of partition (%d): upgrade it", t.partition)
-	} else if !t.partitioned() {
-		t.entries = make([]shardEntry, rec.ShardGroup.Shards)
-	}
-	index := m.client.Keyspace(base.KeyspaceMeta.String())
-	_, t.revision, err = index.Count(ctx, indexSpan(id))
-	if err != nil {
-		return err
-	}
-	for kv, err := range index.Scan(ctx, ScanOptions{Span: indexSpan(id), Revision: t.revision}) {
-		if err == nil {
-			_, err = t.apply(kv.Value)
-		}
+	return streamError(err)
+}
+
+// patience returns how long a node may be silent. It grows while no update arrives, so that a slow link or a slow load
+// of a large map can finish.
+func (f *routeFollower) patience() time.Duration {
+	return base.Backoff{Min: routeSilence, Max: maxRouteSilence}.After(max(1, f.silences))
+}
+
+// receive applies updates until the stream fails. It calls extend whenever the node has shown progress.
+func (f *routeFollower) receive(recv func() (*clusterpb.WatchRoutesResponse, error), extend func()) error {
+	for updates := 0; ; updates++ {
+		stale, err := f.receiveUpdate(recv, extend)
 		if err != nil {
 			return err
 		}
+		f.silences = 0
+		f.m.inContact.Store(!stale)
+		f.report(nil)
+		// If several nodes in a row are stale, the index may have no quorum. The follower then stays for as long as it
+		// would wait for a silent node, so that it sees the return of the quorum at once.
+		switch {
+		case stale && f.failures < immediateStreams:
+			return errStale
+		case !stale && updates > 0:
+			f.failures = 0
+		}
+		if !stale {
+			extend()
+		}
 	}
-	m.replace(t)
-	return nil
 }
 
-// indexSpan returns the span of a group's index entries.
-func indexSpan(id groupID) Span { return Prefix(string(route.IndexPrefix(id.Keyspace))) }
+// receiveUpdate receives the responses of one update, and applies them together.
+func (f *routeFollower) receiveUpdate(
+	recv func() (*clusterpb.WatchRoutesResponse, error), extend func(),
+) (stale bool, _ error) {
+	var whole *shardTable
+	var changes []*clusterpb.WatchRoutesResponse
+	for {
+		resp, err := recv()
+		if err == nil && resp.Group != nil {
+			whole, err = newShardTable(resp.Group)
+		}
+		if err != nil {
+			return false, err
+		}
+		if whole != nil {
+			whole.apply(resp)
+		} else {
+			changes = append(changes, resp)
+		}
+		f.m.client.routes.learnNodes(resp.Nodes)
+		switch {
+		case !resp.Complete:
+			extend()
+			continue
+		case whole != nil:
+			f.m.replace(whole)
+		default:
+			f.m.update(changes...)
+		}
+		return resp.Stale, nil
+	}
+}
 
+// pickConn returns a connection, preferably not to the previous node. The connection to a silent node is still ready,
+// so Client.pickConn would choose it over one that has yet to connect. The caller must release the connection.
+func (f *routeFollower) pickConn(ctx context.Context) (*conn, error) {
+	c := f.m.client
+	if f.lastAddr == "" {
+		return c.pickConn(ctx, location{}, "")
+	}
+	others := c.candidates(location{}, f.lastAddr)
+	for _, addr := range others[:min(len(others)-1, immediateStreams)] {
+		n, err := c.conns.acquire(addr)
+		if err != nil {
+			return nil, err
+		}
+		brief, cancel := context.WithTimeout(ctx, otherNodeWait)
+		isReady := n.wait(brief)
+		cancel()
+		if isReady {
+			return n, nil
+		}
+		c.conns.release(n)
+	}
+	return c.pickConn(ctx, location{}, f.lastAddr)
+}
+
+// streamError converts the error that has ended a stream.
+func streamError(err error) error {
+	if err == errStale || err == errUnknownPartition {
+		return err
+	}
+	switch status.Code(err) {
+	case codes.NotFound:
+		return ErrNoShardGroup
+	case codes.PermissionDenied:
+		const hint = "the map needs the role viewer: an admin grants it with cairn user grant USER --role viewer"
+		return fmt.Errorf("%w: %s", rpctypes.ErrPermissionDenied, hint)
+	case codes.Unimplemented, codes.ResourceExhausted: // an older or a busy node
+		return &Unavailable{Cause: err}
+	}
+	return outcome(err, true /* sent */, reads)
+}
+
+// awaitFirstUpdate returns when the follower has reported an update, or an error that another node would repeat.
+func awaitFirstUpdate(ctx context.Context, reports <-chan error) error {
+	var last error = errSilent
+	for {
+		select {
+		case err := <-reports:
+			_, isUnavailable := errors.AsType[*Unavailable](err)
+			_, isThrottled := errors.AsType[*Throttled](err)
+			if !isUnavailable && !isThrottled {
+				return err
+			}
+			last = err
+		case <-ctx.Done():
+			return timeoutError(ctx, last)
+		}
+	}
+}
+
+// replace installs a whole map.
 func (m *ShardMap) replace(t *shardTable) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if t.group == m.table.group {
 		t.inherit(m.table)
+		t.setEndpoints(t.endpoints)
 	}
-	t.setEndpoints(m.table.endpoints)
 	for id := range m.waiters {
 		m.wake(id)
 	}
@@ -104,73 +227,24 @@ func (m *ShardMap) replace(t *shardTable) {
 	m.markUnsaved()
 }
 
-// update applies one revision of the index. It returns false if the table must be loaded again, because an entry is
-// invalid, or because the group was dropped.
-func (m *ShardMap) update(u Update) bool {
+// dropGroup removes all routes, because the group does not exist.
+func (m *ShardMap) dropGroup() {
+	if old := m.table; old.group != (groupID{}) {
+		m.replace(&shardTable{partition: old.partition, entries: make([]shardEntry, len(old.entries))})
+	}
+}
+
+// update applies a set of changes. It ignores the shards that have ended, because newer routes cover their keys.
+func (m *ShardMap) update(changes ...*clusterpb.WatchRoutesResponse) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for i := range u.Events {
-		if u.Events[i].Deleted {
-			// The index is keyed by the ends of the spans, so a merge never deletes the last entry.
-			if m.table.partitioned() && u.Events[i].Key != string(route.IndexKey(m.table.group.Keyspace, nil)) {
-				continue
-			}
-			return false
+	for _, resp := range changes {
+		m.table.apply(resp)
+		for _, r := range resp.Routes {
+			m.wake(shard.ID(r.Shard))
 		}
-		id, err := m.table.apply(u.Events[i].Value)
-		if err != nil {
-			return false
-		}
-		m.wake(id)
-		m.markUnsaved()
-	}
-	m.table.revision = u.Revision
-	return true
-}
-
-func (m *ShardMap) watchEndpoints(ctx context.Context) {
-	revision, err := m.loadEndpoints(ctx)
-	if err != nil {
-		return
-	}
-	options := WatchOptions{Span: Prefix(base.NodeRecordPrefix), From: revision + 1}
-	for u := range m.client.Keyspace(base.KeyspaceSys.String()).watchMajority(ctx, options) {
-		for i := range u.Events {
-			if m.updateEndpoints(u.Events[i].KeyValue) != nil {
-				return
-			}
+		if len(resp.Routes)+len(resp.Nodes) > 0 {
+			m.markUnsaved()
 		}
 	}
-}
-
-func (m *ShardMap) loadEndpoints(ctx context.Context) (revision int64, err error) {
-	page, err := m.client.Keyspace(base.KeyspaceSys.String()).GetRange(ctx, Query{Span: Prefix(base.NodeRecordPrefix)})
-	if err != nil {
-		return 0, err
-	}
-	return page.Revision, m.updateEndpoints(page.KVs...)
-}
-
-func (m *ShardMap) updateEndpoints(records ...KeyValue) error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	endpoints := map[uint64]string{}
-	maps.Copy(endpoints, m.table.endpoints)
-	for _, kv := range records {
-		n := &metapb.NodeRecord{}
-		if err := proto.Unmarshal(kv.Value, n); err != nil {
-			return err
-		}
-		delete(endpoints, n.NodeId)
-		for _, a := range n.Agents {
-			if a.Group == m.group {
-				endpoints[n.NodeId] = a.Endpoint
-			}
-		}
-	}
-	if !maps.Equal(endpoints, m.table.endpoints) {
-		m.table.setEndpoints(endpoints)
-		m.markUnsaved()
-	}
-	return nil
 }

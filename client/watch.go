@@ -72,7 +72,8 @@ func (e *Compacted) Unwrap() error { return ErrCompacted }
 // stream with flow control: its events remain on the node, and other watches are not delayed.
 func (k KV) Watch(ctx context.Context, o WatchOptions) iter.Seq2[Update, error] {
 	return func(yield func(Update, error) bool) {
-		if err := newWatcher(k, o).run(ctx, yield); err != nil && !errors.Is(err, errStopped) {
+		w := &watcher{kv: k, options: o, next: o.From, ready: make(chan struct{}, 1), room: make(chan struct{}, 1)}
+		if err := w.run(ctx, yield); err != nil && !errors.Is(err, errStopped) {
 			yield(Update{}, err)
 		}
 	}
@@ -88,7 +89,6 @@ func (w *watcher) run(ctx context.Context, yield func(Update, error) bool) error
 			err = w.yieldUpdates(ctx, yield)
 			w.kv.client.watches.leave(s, w)
 			lastAddr = s.conn.addr
-			w.majority.free(lastAddr)
 		}
 		switch {
 		case errors.Is(err, errSlow):

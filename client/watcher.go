@@ -20,9 +20,8 @@ var errSlow = errors.New("watch consumer too slow")
 type watcher struct {
 	kv        KV
 	options   WatchOptions
-	majority  *majorityWatch // chooses the node if the watch is one of several; otherwise nil
-	dedicated bool           // use a dedicated stream; accessed only by the caller's goroutine
-	id        int64          // watch ID on the current stream; guarded by watches.mu
+	dedicated bool  // use a dedicated stream; accessed only by the caller's goroutine
+	id        int64 // watch ID on the current stream; guarded by watches.mu
 
 	ready chan struct{} // signals a new update or the end of the stream
 	room  chan struct{} // signals that the caller took an update
@@ -34,10 +33,6 @@ type watcher struct {
 	partial []*mvccpb.Event // events of an incomplete response
 	created bool            // the node confirmed the watch on the current stream
 	endErr  error           // why the watch left its stream; nil while attached
-}
-
-func newWatcher(k KV, o WatchOptions) *watcher {
-	return &watcher{kv: k, options: o, next: o.From, ready: make(chan struct{}, 1), room: make(chan struct{}, 1)}
 }
 
 // reset prepares the watch for another stream.

@@ -52,17 +52,6 @@ type watchStream struct {
 
 // join attaches a watch to a stream, preferably not to the node at lastAddr.
 func (ws *watches) join(ctx context.Context, w *watcher, lastAddr string) (*watchStream, error) {
-	if w.majority != nil {
-		n, err := w.majority.pickConn(ctx, lastAddr)
-		if err != nil {
-			return nil, err
-		}
-		s, err := ws.joinAt(n, w)
-		if err != nil {
-			w.majority.free(n.addr)
-		}
-		return s, err
-	}
 	key, _ := w.options.wire()
 	loc := ws.client.routes.find(w.kv.keyspace, key)
 	if !w.dedicated && loc.Addr == "" {
@@ -74,11 +63,6 @@ func (ws *watches) join(ctx context.Context, w *watcher, lastAddr string) (*watc
 	if err != nil {
 		return nil, err
 	}
-	return ws.joinAt(n, w)
-}
-
-// joinAt attaches a watch to a stream to one node. It takes over the acquired connection.
-func (ws *watches) joinAt(n *conn, w *watcher) (*watchStream, error) {
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
 	k := streamKey{w.kv.keyspace, n.addr}

@@ -25,6 +25,7 @@ import (
 	"github.com/cairndb/cairn/node/placement"
 	"github.com/cairndb/cairn/node/ranges"
 	"github.com/cairndb/cairn/node/recorder"
+	"github.com/cairndb/cairn/node/routefeed"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/security/authn"
 	"github.com/cairndb/cairn/node/security/authz"
@@ -52,6 +53,7 @@ type member struct {
 	vault        *vault.Vault
 	leases       *lease.Leases
 	watches      *watch.Watches
+	routes       *routefeed.Feeds
 	ranges       *ranges.Controller
 	placement    *placement.Placement
 	delivery     *configsync.Delivery
@@ -191,6 +193,12 @@ func (n *Node) addServingParts(m *member) (err error) {
 	})
 	m.vault = n.newVault(m)
 	m.leases = lease.New(m.store, m.router, log)
+	m.routes = routefeed.New(routefeed.Config{
+		ClusterID: n.disk.Identity().ClusterId,
+		Router:    m.router,
+		Members:   m.members,
+		Logger:    log,
+	})
 	m.watches, err = watch.New(watch.Config{
 		Ranges:           m.router,
 		Subscribe:        m.store.Subscribe,
@@ -346,6 +354,7 @@ func (n *Node) startMember(m *member) error {
 		Operations:  m.ops,
 		Store:       nodeStore{m.store, m, n.disk},
 		Shards:      m.shards,
+		Routes:      m.routes,
 		Events:      m.events,
 		Users:       m.users,
 		Delivery:    m.delivery,

@@ -374,7 +374,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		if m := n.member.Load(); m != nil { // the parts may have been started just now
 			for _, part := range []interface{ Stop() }{
 				m.console, m.problems, m.space, m.placement, m.ranges, m.maintenance, m.users, m.authority, m.members,
-				m.vault, m.ops, m.delivery, m.watches, m.leases, m.shards, m.store, m.router, m.events,
+				m.vault, m.ops, m.delivery, m.routes, m.watches, m.leases, m.shards, m.store, m.router, m.events,
 			} {
 				part.Stop()
 			}

@@ -5198,7 +5198,7 @@ var File_api_clusterpb_cluster_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x1capi/clusterpb/diagnose.proto\x1a\x1bapi/clusterpb/problem.proto\x1a\x1bapi/clusterpb/promise.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\x1a\x17api/metapb/vitals.proto\"(\n" +
+	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x1capi/clusterpb/diagnose.proto\x1a\x1bapi/clusterpb/problem.proto\x1a\x1bapi/clusterpb/promise.proto\x1a\x1aapi/clusterpb/routes.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\x1a\x17api/metapb/vitals.proto\"(\n" +
 	"\x10ListNodesRequest\x12\x14\n" +
 	"\x05local\x18\x01 \x01(\bR\x05local\"~\n" +
 	"\x11ListNodesResponse\x120\n" +
@@ -5640,7 +5640,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x16FAILURE_KIND_THROTTLED\x10\x03\x12\x18\n" +
 	"\x14FAILURE_KIND_REFUSED\x10\x04\x12\x1f\n" +
 	"\x1bFAILURE_KIND_SEVERAL_RANGES\x10\x05\x12\x1c\n" +
-	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xa8%\n" +
+	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\x8d&\n" +
 	"\aCluster\x12Y\n" +
 	"\bIdentity\x12!.cairn.cluster.v1.IdentityRequest\x1a\".cairn.cluster.v1.IdentityResponse\"\x06\u0083\x1c\x02\t\x05\x12L\n" +
 	"\x04Init\x12\x1d.cairn.cluster.v1.InitRequest\x1a\x1e.cairn.cluster.v1.InitResponse\"\x05\u0083\x1c\x01\a\x12L\n" +
@@ -5677,7 +5677,8 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\fExplainRange\x12%.cairn.cluster.v1.ExplainRangeRequest\x1a&.cairn.cluster.v1.ExplainRangeResponse\"\x05\u0083\x1c\x01\x05\x12g\n" +
 	"\rTransferRange\x12&.cairn.cluster.v1.TransferRangeRequest\x1a'.cairn.cluster.v1.TransferRangeResponse\"\x05\u0083\x1c\x01\x06\x12^\n" +
 	"\n" +
-	"ListShards\x12#.cairn.cluster.v1.ListShardsRequest\x1a$.cairn.cluster.v1.ListShardsResponse\"\x05\u0083\x1c\x01\x05\x12^\n" +
+	"ListShards\x12#.cairn.cluster.v1.ListShardsRequest\x1a$.cairn.cluster.v1.ListShardsResponse\"\x05\u0083\x1c\x01\x05\x12c\n" +
+	"\vWatchRoutes\x12$.cairn.cluster.v1.WatchRoutesRequest\x1a%.cairn.cluster.v1.WatchRoutesResponse\"\x05\u0083\x1c\x01\x050\x01\x12^\n" +
 	"\n" +
 	"SplitShard\x12#.cairn.cluster.v1.SplitShardRequest\x1a$.cairn.cluster.v1.SplitShardResponse\"\x05\u0083\x1c\x01\x06\x12a\n" +
 	"\vMergeShards\x12$.cairn.cluster.v1.MergeShardsRequest\x1a%.cairn.cluster.v1.MergeShardsResponse\"\x05\u0083\x1c\x01\x06\x12d\n" +
@@ -5824,46 +5825,48 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(*ListEventsResponse)(nil),        // 104: cairn.cluster.v1.ListEventsResponse
 	(*LoadBand)(nil),                  // 105: cairn.cluster.v1.LoadBand
 	(*ReplaceShardDataRequest)(nil),   // 106: cairn.cluster.v1.ReplaceShardDataRequest
-	(*SplitShardRequest)(nil),         // 107: cairn.cluster.v1.SplitShardRequest
-	(*MergeShardsRequest)(nil),        // 108: cairn.cluster.v1.MergeShardsRequest
-	(*AwaitReshardRequest)(nil),       // 109: cairn.cluster.v1.AwaitReshardRequest
-	(*BackUpShardRequest)(nil),        // 110: cairn.cluster.v1.BackUpShardRequest
-	(*ListShardLoadRequest)(nil),      // 111: cairn.cluster.v1.ListShardLoadRequest
-	(*ListBackupsRequest)(nil),        // 112: cairn.cluster.v1.ListBackupsRequest
-	(*RebuildCopyRequest)(nil),        // 113: cairn.cluster.v1.RebuildCopyRequest
-	(*ListKeptRequest)(nil),           // 114: cairn.cluster.v1.ListKeptRequest
-	(*DeleteKeptRequest)(nil),         // 115: cairn.cluster.v1.DeleteKeptRequest
-	(*OwnRequest)(nil),                // 116: cairn.cluster.v1.OwnRequest
-	(*SetConfigRequest)(nil),          // 117: cairn.cluster.v1.SetConfigRequest
-	(*GetConfigRequest)(nil),          // 118: cairn.cluster.v1.GetConfigRequest
-	(*ListConfigsRequest)(nil),        // 119: cairn.cluster.v1.ListConfigsRequest
-	(*DeleteConfigRequest)(nil),       // 120: cairn.cluster.v1.DeleteConfigRequest
-	(*WatchConfigRequest)(nil),        // 121: cairn.cluster.v1.WatchConfigRequest
-	(*GetClusterVersionRequest)(nil),  // 122: cairn.cluster.v1.GetClusterVersionRequest
-	(*FinalizeUpgradeRequest)(nil),    // 123: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*WhatIfRequest)(nil),             // 124: cairn.cluster.v1.WhatIfRequest
-	(*BundleRequest)(nil),             // 125: cairn.cluster.v1.BundleRequest
-	(*ReplaceShardDataResponse)(nil),  // 126: cairn.cluster.v1.ReplaceShardDataResponse
-	(*ListShardsResponse)(nil),        // 127: cairn.cluster.v1.ListShardsResponse
-	(*SplitShardResponse)(nil),        // 128: cairn.cluster.v1.SplitShardResponse
-	(*MergeShardsResponse)(nil),       // 129: cairn.cluster.v1.MergeShardsResponse
-	(*AwaitReshardResponse)(nil),      // 130: cairn.cluster.v1.AwaitReshardResponse
-	(*BackUpShardResponse)(nil),       // 131: cairn.cluster.v1.BackUpShardResponse
-	(*ListShardLoadResponse)(nil),     // 132: cairn.cluster.v1.ListShardLoadResponse
-	(*ListBackupsResponse)(nil),       // 133: cairn.cluster.v1.ListBackupsResponse
-	(*RebuildCopyResponse)(nil),       // 134: cairn.cluster.v1.RebuildCopyResponse
-	(*ListKeptResponse)(nil),          // 135: cairn.cluster.v1.ListKeptResponse
-	(*DeleteKeptResponse)(nil),        // 136: cairn.cluster.v1.DeleteKeptResponse
-	(*OwnResponse)(nil),               // 137: cairn.cluster.v1.OwnResponse
-	(*SetConfigResponse)(nil),         // 138: cairn.cluster.v1.SetConfigResponse
-	(*GetConfigResponse)(nil),         // 139: cairn.cluster.v1.GetConfigResponse
-	(*ListConfigsResponse)(nil),       // 140: cairn.cluster.v1.ListConfigsResponse
-	(*DeleteConfigResponse)(nil),      // 141: cairn.cluster.v1.DeleteConfigResponse
-	(*WatchConfigResponse)(nil),       // 142: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionResponse)(nil), // 143: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeResponse)(nil),   // 144: cairn.cluster.v1.FinalizeUpgradeResponse
-	(*WhatIfResponse)(nil),            // 145: cairn.cluster.v1.WhatIfResponse
-	(*BundleResponse)(nil),            // 146: cairn.cluster.v1.BundleResponse
+	(*WatchRoutesRequest)(nil),        // 107: cairn.cluster.v1.WatchRoutesRequest
+	(*SplitShardRequest)(nil),         // 108: cairn.cluster.v1.SplitShardRequest
+	(*MergeShardsRequest)(nil),        // 109: cairn.cluster.v1.MergeShardsRequest
+	(*AwaitReshardRequest)(nil),       // 110: cairn.cluster.v1.AwaitReshardRequest
+	(*BackUpShardRequest)(nil),        // 111: cairn.cluster.v1.BackUpShardRequest
+	(*ListShardLoadRequest)(nil),      // 112: cairn.cluster.v1.ListShardLoadRequest
+	(*ListBackupsRequest)(nil),        // 113: cairn.cluster.v1.ListBackupsRequest
+	(*RebuildCopyRequest)(nil),        // 114: cairn.cluster.v1.RebuildCopyRequest
+	(*ListKeptRequest)(nil),           // 115: cairn.cluster.v1.ListKeptRequest
+	(*DeleteKeptRequest)(nil),         // 116: cairn.cluster.v1.DeleteKeptRequest
+	(*OwnRequest)(nil),                // 117: cairn.cluster.v1.OwnRequest
+	(*SetConfigRequest)(nil),          // 118: cairn.cluster.v1.SetConfigRequest
+	(*GetConfigRequest)(nil),          // 119: cairn.cluster.v1.GetConfigRequest
+	(*ListConfigsRequest)(nil),        // 120: cairn.cluster.v1.ListConfigsRequest
+	(*DeleteConfigRequest)(nil),       // 121: cairn.cluster.v1.DeleteConfigRequest
+	(*WatchConfigRequest)(nil),        // 122: cairn.cluster.v1.WatchConfigRequest
+	(*GetClusterVersionRequest)(nil),  // 123: cairn.cluster.v1.GetClusterVersionRequest
+	(*FinalizeUpgradeRequest)(nil),    // 124: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*WhatIfRequest)(nil),             // 125: cairn.cluster.v1.WhatIfRequest
+	(*BundleRequest)(nil),             // 126: cairn.cluster.v1.BundleRequest
+	(*ReplaceShardDataResponse)(nil),  // 127: cairn.cluster.v1.ReplaceShardDataResponse
+	(*ListShardsResponse)(nil),        // 128: cairn.cluster.v1.ListShardsResponse
+	(*WatchRoutesResponse)(nil),       // 129: cairn.cluster.v1.WatchRoutesResponse
+	(*SplitShardResponse)(nil),        // 130: cairn.cluster.v1.SplitShardResponse
+	(*MergeShardsResponse)(nil),       // 131: cairn.cluster.v1.MergeShardsResponse
+	(*AwaitReshardResponse)(nil),      // 132: cairn.cluster.v1.AwaitReshardResponse
+	(*BackUpShardResponse)(nil),       // 133: cairn.cluster.v1.BackUpShardResponse
+	(*ListShardLoadResponse)(nil),     // 134: cairn.cluster.v1.ListShardLoadResponse
+	(*ListBackupsResponse)(nil),       // 135: cairn.cluster.v1.ListBackupsResponse
+	(*RebuildCopyResponse)(nil),       // 136: cairn.cluster.v1.RebuildCopyResponse
+	(*ListKeptResponse)(nil),          // 137: cairn.cluster.v1.ListKeptResponse
+	(*DeleteKeptResponse)(nil),        // 138: cairn.cluster.v1.DeleteKeptResponse
+	(*OwnResponse)(nil),               // 139: cairn.cluster.v1.OwnResponse
+	(*SetConfigResponse)(nil),         // 140: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 141: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 142: cairn.cluster.v1.ListConfigsResponse
+	(*DeleteConfigResponse)(nil),      // 143: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigResponse)(nil),       // 144: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 145: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 146: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*WhatIfResponse)(nil),            // 147: cairn.cluster.v1.WhatIfResponse
+	(*BundleResponse)(nil),            // 148: cairn.cluster.v1.BundleResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	7,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
@@ -5981,77 +5984,79 @@ var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	25,  // 112: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
 	27,  // 113: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
 	98,  // 114: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
-	107, // 115: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
-	108, // 116: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
-	109, // 117: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
-	110, // 118: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
-	111, // 119: cairn.cluster.v1.Cluster.ListShardLoad:input_type -> cairn.cluster.v1.ListShardLoadRequest
-	112, // 120: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
-	113, // 121: cairn.cluster.v1.Cluster.RebuildCopy:input_type -> cairn.cluster.v1.RebuildCopyRequest
-	114, // 122: cairn.cluster.v1.Cluster.ListKept:input_type -> cairn.cluster.v1.ListKeptRequest
-	115, // 123: cairn.cluster.v1.Cluster.DeleteKept:input_type -> cairn.cluster.v1.DeleteKeptRequest
-	116, // 124: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
-	99,  // 125: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
-	117, // 126: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
-	118, // 127: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
-	119, // 128: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
-	120, // 129: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
-	121, // 130: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
-	122, // 131: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
-	123, // 132: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
-	124, // 133: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
-	125, // 134: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
-	53,  // 135: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	55,  // 136: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	57,  // 137: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	59,  // 138: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	61,  // 139: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	63,  // 140: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	71,  // 141: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	38,  // 142: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	40,  // 143: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	42,  // 144: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
-	44,  // 145: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	46,  // 146: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	51,  // 147: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	30,  // 148: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	50,  // 149: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	37,  // 150: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	6,   // 151: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	9,   // 152: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	11,  // 153: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	126, // 154: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
-	13,  // 155: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	15,  // 156: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	17,  // 157: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	19,  // 158: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	21,  // 159: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	23,  // 160: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	26,  // 161: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	28,  // 162: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	127, // 163: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	128, // 164: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
-	129, // 165: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
-	130, // 166: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
-	131, // 167: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
-	132, // 168: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
-	133, // 169: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
-	134, // 170: cairn.cluster.v1.Cluster.RebuildCopy:output_type -> cairn.cluster.v1.RebuildCopyResponse
-	135, // 171: cairn.cluster.v1.Cluster.ListKept:output_type -> cairn.cluster.v1.ListKeptResponse
-	136, // 172: cairn.cluster.v1.Cluster.DeleteKept:output_type -> cairn.cluster.v1.DeleteKeptResponse
-	137, // 173: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
-	104, // 174: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	138, // 175: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
-	139, // 176: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
-	140, // 177: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
-	141, // 178: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
-	142, // 179: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
-	143, // 180: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
-	144, // 181: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
-	145, // 182: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
-	146, // 183: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
-	135, // [135:184] is the sub-list for method output_type
-	86,  // [86:135] is the sub-list for method input_type
+	107, // 115: cairn.cluster.v1.Cluster.WatchRoutes:input_type -> cairn.cluster.v1.WatchRoutesRequest
+	108, // 116: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
+	109, // 117: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
+	110, // 118: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
+	111, // 119: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
+	112, // 120: cairn.cluster.v1.Cluster.ListShardLoad:input_type -> cairn.cluster.v1.ListShardLoadRequest
+	113, // 121: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
+	114, // 122: cairn.cluster.v1.Cluster.RebuildCopy:input_type -> cairn.cluster.v1.RebuildCopyRequest
+	115, // 123: cairn.cluster.v1.Cluster.ListKept:input_type -> cairn.cluster.v1.ListKeptRequest
+	116, // 124: cairn.cluster.v1.Cluster.DeleteKept:input_type -> cairn.cluster.v1.DeleteKeptRequest
+	117, // 125: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
+	99,  // 126: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
+	118, // 127: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
+	119, // 128: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
+	120, // 129: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
+	121, // 130: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
+	122, // 131: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
+	123, // 132: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
+	124, // 133: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
+	125, // 134: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
+	126, // 135: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
+	53,  // 136: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	55,  // 137: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	57,  // 138: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	59,  // 139: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	61,  // 140: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	63,  // 141: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	71,  // 142: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38,  // 143: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40,  // 144: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42,  // 145: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
+	44,  // 146: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	46,  // 147: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	51,  // 148: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30,  // 149: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	50,  // 150: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37,  // 151: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,   // 152: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,   // 153: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11,  // 154: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	127, // 155: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
+	13,  // 156: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15,  // 157: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17,  // 158: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19,  // 159: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21,  // 160: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23,  // 161: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26,  // 162: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28,  // 163: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	128, // 164: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	129, // 165: cairn.cluster.v1.Cluster.WatchRoutes:output_type -> cairn.cluster.v1.WatchRoutesResponse
+	130, // 166: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
+	131, // 167: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
+	132, // 168: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
+	133, // 169: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
+	134, // 170: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
+	135, // 171: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
+	136, // 172: cairn.cluster.v1.Cluster.RebuildCopy:output_type -> cairn.cluster.v1.RebuildCopyResponse
+	137, // 173: cairn.cluster.v1.Cluster.ListKept:output_type -> cairn.cluster.v1.ListKeptResponse
+	138, // 174: cairn.cluster.v1.Cluster.DeleteKept:output_type -> cairn.cluster.v1.DeleteKeptResponse
+	139, // 175: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
+	104, // 176: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	140, // 177: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	141, // 178: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	142, // 179: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	143, // 180: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
+	144, // 181: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	145, // 182: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	146, // 183: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	147, // 184: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
+	148, // 185: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
+	136, // [136:186] is the sub-list for method output_type
+	86,  // [86:136] is the sub-list for method input_type
 	86,  // [86:86] is the sub-list for extension type_name
 	86,  // [86:86] is the sub-list for extension extendee
 	0,   // [0:86] is the sub-list for field type_name
@@ -6067,6 +6072,7 @@ func file_api_clusterpb_cluster_proto_init() {
 	file_api_clusterpb_diagnose_proto_init()
 	file_api_clusterpb_problem_proto_init()
 	file_api_clusterpb_promise_proto_init()
+	file_api_clusterpb_routes_proto_init()
 	file_api_clusterpb_shard_proto_init()
 	file_api_clusterpb_cluster_proto_msgTypes[13].OneofWrappers = []any{}
 	file_api_clusterpb_cluster_proto_msgTypes[15].OneofWrappers = []any{}

@@ -50,6 +50,7 @@ const (
 	Cluster_ExplainRange_FullMethodName      = "/cairn.cluster.v1.Cluster/ExplainRange"
 	Cluster_TransferRange_FullMethodName     = "/cairn.cluster.v1.Cluster/TransferRange"
 	Cluster_ListShards_FullMethodName        = "/cairn.cluster.v1.Cluster/ListShards"
+	Cluster_WatchRoutes_FullMethodName       = "/cairn.cluster.v1.Cluster/WatchRoutes"
 	Cluster_SplitShard_FullMethodName        = "/cairn.cluster.v1.Cluster/SplitShard"
 	Cluster_MergeShards_FullMethodName       = "/cairn.cluster.v1.Cluster/MergeShards"
 	Cluster_AwaitReshard_FullMethodName      = "/cairn.cluster.v1.Cluster/AwaitReshard"
@@ -132,6 +133,9 @@ type ClusterClient interface {
 	TransferRange(ctx context.Context, in *TransferRangeRequest, opts ...grpc.CallOption) (*TransferRangeResponse, error)
 	// ListShards returns the state of a shard group and of some of its shards, collected from all nodes that this node can reach.
 	ListShards(ctx context.Context, in *ListShardsRequest, opts ...grpc.CallOption) (*ListShardsResponse, error)
+	// WatchRoutes streams the routes of a shard group: a whole map, and then its changes. It fails with NOT_FOUND if the group does not exist, or is
+	// dropped. After any error, call it again with the latest cursor, preferably on another node.
+	WatchRoutes(ctx context.Context, in *WatchRoutesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchRoutesResponse], error)
 	// SplitShard starts to split a shard of a partitioned group. It returns when the key and the new ids are chosen. Follow the split with AwaitReshard.
 	SplitShard(ctx context.Context, in *SplitShardRequest, opts ...grpc.CallOption) (*SplitShardResponse, error)
 	// MergeShards starts to merge a shard with its right neighbour. The smaller shard first moves to the nodes of the other one. Follow the merge with
@@ -492,6 +496,25 @@ func (c *clusterClient) ListShards(ctx context.Context, in *ListShardsRequest, o
 	return out, nil
 }
 
+func (c *clusterClient) WatchRoutes(ctx context.Context, in *WatchRoutesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchRoutesResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Cluster_ServiceDesc.Streams[2], Cluster_WatchRoutes_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[WatchRoutesRequest, WatchRoutesResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Cluster_WatchRoutesClient = grpc.ServerStreamingClient[WatchRoutesResponse]
+
 func (c *clusterClient) SplitShard(ctx context.Context, in *SplitShardRequest, opts ...grpc.CallOption) (*SplitShardResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SplitShardResponse)
@@ -644,7 +667,7 @@ func (c *clusterClient) DeleteConfig(ctx context.Context, in *DeleteConfigReques
 
 func (c *clusterClient) WatchConfig(ctx context.Context, in *WatchConfigRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchConfigResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Cluster_ServiceDesc.Streams[2], Cluster_WatchConfig_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Cluster_ServiceDesc.Streams[3], Cluster_WatchConfig_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -693,7 +716,7 @@ func (c *clusterClient) WhatIf(ctx context.Context, in *WhatIfRequest, opts ...g
 
 func (c *clusterClient) Bundle(ctx context.Context, in *BundleRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BundleResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Cluster_ServiceDesc.Streams[3], Cluster_Bundle_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Cluster_ServiceDesc.Streams[4], Cluster_Bundle_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -770,6 +793,9 @@ type ClusterServer interface {
 	TransferRange(context.Context, *TransferRangeRequest) (*TransferRangeResponse, error)
 	// ListShards returns the state of a shard group and of some of its shards, collected from all nodes that this node can reach.
 	ListShards(context.Context, *ListShardsRequest) (*ListShardsResponse, error)
+	// WatchRoutes streams the routes of a shard group: a whole map, and then its changes. It fails with NOT_FOUND if the group does not exist, or is
+	// dropped. After any error, call it again with the latest cursor, preferably on another node.
+	WatchRoutes(*WatchRoutesRequest, grpc.ServerStreamingServer[WatchRoutesResponse]) error
 	// SplitShard starts to split a shard of a partitioned group. It returns when the key and the new ids are chosen. Follow the split with AwaitReshard.
 	SplitShard(context.Context, *SplitShardRequest) (*SplitShardResponse, error)
 	// MergeShards starts to merge a shard with its right neighbour. The smaller shard first moves to the nodes of the other one. Follow the merge with
@@ -908,6 +934,9 @@ func (UnimplementedClusterServer) TransferRange(context.Context, *TransferRangeR
 }
 func (UnimplementedClusterServer) ListShards(context.Context, *ListShardsRequest) (*ListShardsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListShards not implemented")
+}
+func (UnimplementedClusterServer) WatchRoutes(*WatchRoutesRequest, grpc.ServerStreamingServer[WatchRoutesResponse]) error {
+	return status.Error(codes.Unimplemented, "method WatchRoutes not implemented")
 }
 func (UnimplementedClusterServer) SplitShard(context.Context, *SplitShardRequest) (*SplitShardResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SplitShard not implemented")
@@ -1498,6 +1527,17 @@ func _Cluster_ListShards_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_WatchRoutes_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(WatchRoutesRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(ClusterServer).WatchRoutes(m, &grpc.GenericServerStream[WatchRoutesRequest, WatchRoutesResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Cluster_WatchRoutesServer = grpc.ServerStreamingServer[WatchRoutesResponse]
+
 func _Cluster_SplitShard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SplitShardRequest)
 	if err := dec(in); err != nil {
@@ -2041,6 +2081,11 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "WatchOperation",
 			Handler:       _Cluster_WatchOperation_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "WatchRoutes",
+			Handler:       _Cluster_WatchRoutes_Handler,
 			ServerStreams: true,
 		},
 		{

@@ -34,6 +34,10 @@ const (
 	// MaxCachedDescriptors limits the cached descriptors of a node, about 200 bytes each.
 	MaxCachedDescriptors = 100_000
 
+	// RouteHeartbeatInterval is the longest pause in a stream of routes. A client must notice a silent node before that
+	// node's shards have failed over, and a heartbeat costs a write for each client.
+	RouteHeartbeatInterval = time.Second
+
 	// ReconnectMin and ReconnectMax limit the pause before a broken stream is reopened: at first shorter than an
 	// election, later long enough to be cheap during an outage.
 	ReconnectMin = 50 * time.Millisecond

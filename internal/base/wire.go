@@ -14,12 +14,6 @@ const (
 	StaleHeader = "cairn-stale"
 )
 
-// Key prefixes of the records in `sys` that clients read.
-const (
-	NodeRecordPrefix     = "node/"
-	KeyspaceRecordPrefix = "keyspace/"
-)
-
 // ShardNumber returns the number of the shard whose range has the given start key.
 func ShardNumber(start []byte) (n uint32) {
 	for _, b := range start { // big-endian; empty for shard 0

@@ -89,6 +89,7 @@ var layers = []struct {
 	{layer: 6, packages: []string{"node/ranges"}},
 	{layer: 6, packages: []string{"node/lease"}},
 	{layer: 6, packages: []string{"node/watch"}},
+	{layer: 6, packages: []string{"node/routefeed"}},
 	{layer: 6, packages: []string{"node/operations"}},
 	{layer: 6, packages: []string{"node/configsync"}},
 	{layer: 6, packages: []string{"node/maintenance"}},

@@ -40,9 +40,17 @@ func (t *Table) Health(now base.Instant) []*metapb.NodeHealth {
 	return out
 }
 
-// HasProblem reports whether a node is suspect or slow. All nodes need to know that; the health of other nodes matters
-// only to schedulers and operators.
-func HasProblem(h *metapb.NodeHealth) bool { return h.SuspectedMicros > 0 || h.Slow != "" }
+// HasProblem reports whether a node is suspect or slow, or has a storage that serves nothing. All nodes need to know
+// that; the health of other nodes matters only to schedulers and operators.
+func HasProblem(h *metapb.NodeHealth) bool {
+	return h.SuspectedMicros > 0 || h.Slow != "" || slices.ContainsFunc(h.Load.GetStorages(), ServesNothing)
+}
+
+// ServesNothing reports whether a storage has a condition that keeps all its copies from serving requests.
+func ServesNothing(storage *metapb.StorageVitals) bool {
+	stopsRequests := func(c *metapb.Condition) bool { return c.Effect >= metapb.Effect_EFFECT_BLOCKED }
+	return slices.ContainsFunc(storage.Conditions, stopsRequests)
+}
 
 // explain tells an operator why the node is in its state.
 func (t *Table) explain(now base.Instant, n *node, members, healthy int) string {

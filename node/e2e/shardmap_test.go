@@ -8,17 +8,14 @@ import (
 	"path/filepath"
 	"runtime"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"google.golang.org/grpc"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/client"
-	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -103,7 +100,7 @@ func TestOldShardMapCatchesUp(t *testing.T) {
 	await(c.shardMap(cl, "orders", cache), 4)
 }
 
-// countingStream counts the watch responses with changes of the index.
+// countingStream counts the responses that have routes.
 type countingStream struct {
 	grpc.ClientStream
 	messages *atomic.Int64
@@ -111,8 +108,7 @@ type countingStream struct {
 
 func (s countingStream) RecvMsg(m any) error {
 	err := s.ClientStream.RecvMsg(m)
-	if resp, ok := m.(*pb.WatchResponse); ok && len(resp.Events) > 0 &&
-		!strings.HasPrefix(string(resp.Events[0].Kv.Key), base.NodeRecordPrefix) {
+	if resp, ok := m.(*clusterpb.WatchRoutesResponse); ok && len(resp.Routes) > 0 {
 		s.messages.Add(1)
 	}
 	return err

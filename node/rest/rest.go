@@ -8,6 +8,7 @@ package rest
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -60,13 +61,14 @@ func NewHandler(conn grpc.ClientConnInterface) (http.Handler, error) {
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		WriteError(w, Error(codes.NotFound, "there is no route "+r.URL.Path, seeDocs))
 	})
+	encoders := make(chan struct{}, largeEventsAtOnce)
 	resources := make(map[string]resource)
 	for _, route := range routes {
 		if resources[route.Path] == nil {
 			resources[route.Path] = resource{}
 			mux.Handle(route.Path, resources[route.Path])
 		}
-		resources[route.Path][route.Method] = &endpoint{route, conn}
+		resources[route.Path][route.Method] = &endpoint{route, conn, encoders}
 	}
 	return mux, nil
 }
@@ -92,7 +94,8 @@ func (res resource) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // endpoint serves one route.
 type endpoint struct {
 	Route
-	conn grpc.ClientConnInterface
+	conn     grpc.ClientConnInterface
+	encoders chan struct{} // has an element for each large event that any endpoint is encoding
 }
 
 // serve answers a request. If it returns an error, it has written nothing.
@@ -103,6 +106,9 @@ func (e *endpoint) serve(w http.ResponseWriter, r *http.Request) error {
 	}
 	ctx, cancel := context.WithCancel(forwardHeaders(r))
 	defer cancel()
+	if routes, ok := req.(*clusterpb.WatchRoutesRequest); ok {
+		routes.Cursor = cmp.Or(r.Header.Get("Last-Event-ID"), routes.Cursor) // an EventSource repeats its first URL
+	}
 	switch {
 	case e.RPC.IsStreamingServer():
 		return e.stream(ctx, w, req)

@@ -59,7 +59,8 @@ func (e *endpoint) stream(ctx context.Context, w http.ResponseWriter, req proto.
 	}
 	startEvents(w)
 	for err == nil {
-		if err = sendEvent(w, "" /* id */, resp); err == nil {
+		routes, _ := resp.(*clusterpb.WatchRoutesResponse) // the other streams have no ids
+		if err = e.sendEvent(w, routes.GetCursor(), resp); err == nil {
 			err = stream.RecvMsg(resp)
 		}
 	}
@@ -93,7 +94,7 @@ func (e *endpoint) followEvents(
 	for changed := true; err == nil; {
 		if changed {
 			id, _ := proto.Marshal(&clusterpb.ListEventsRequest{After: resp.Next}) // cannot fail for numbers
-			if sendEvent(w, base64.RawURLEncoding.EncodeToString(id), resp) != nil {
+			if e.sendEvent(w, base64.RawURLEncoding.EncodeToString(id), resp) != nil {
 				return nil
 			}
 		}
@@ -116,8 +117,8 @@ func startEvents(w http.ResponseWriter) {
 	w.Header().Set("X-Accel-Buffering", "no") // for nginx
 }
 
-func sendEvent(w http.ResponseWriter, id string, m proto.Message) error {
-	data, err := encode(m)
+func (e *endpoint) sendEvent(w http.ResponseWriter, id string, m proto.Message) error {
+	data, err := e.encodeEvent(m)
 	if err != nil {
 		return err
 	}
@@ -125,6 +126,16 @@ func sendEvent(w http.ResponseWriter, id string, m proto.Message) error {
 		id = "id: " + id + "\n"
 	}
 	return flush(w, fmt.Appendf(nil, "%sdata: %s\n\n", id, data))
+}
+
+// encodeEvent encodes a message. A large one waits for its turn, because JSON is slow, and many streams may have the
+// same large message at once.
+func (e *endpoint) encodeEvent(m proto.Message) ([]byte, error) {
+	if proto.Size(m) >= largeEventBytes {
+		e.encoders <- struct{}{}
+		defer func() { <-e.encoders }()
+	}
+	return encode(m)
 }
 
 // endEvents sends the last event. It is not named "error", which browsers use for a lost connection.

@@ -70,18 +70,39 @@ func (r *Router) changesPage(
 		}
 		nodes := route.Order(to.desc, route.LocalReplica{Node: r.cfg.Node}) // any replica can serve it: round-robin
 		node := nodes[(r.nextReplica.Load()+uint64(r.cfg.Node))%uint64(len(nodes))]
-		body, err := proto.Marshal(req)
-		if err != nil {
-			return err
-		}
-		out = &kvpb.ChangesResponse{}
-		err = r.stream(node).call(ctx, to.id, kvpb.RequestKind_REQUEST_KIND_CHANGES, body, out)
+		out, err = r.changesThere(ctx, node, to.id, req)
 		if err != nil || out.Revision < req.From {
 			r.nextReplica.Add(1) // the replica may have been removed without knowing it
 		}
 		return err
 	})
 	return out, err
+}
+
+// ChangesAt returns one page of changes from the replica of a range on the given node. It makes a single attempt.
+func (r *Router) ChangesAt(
+	ctx context.Context, node base.NodeID, id base.RangeID, req *kvpb.ChangesRequest,
+) (*kvpb.ChangesResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, time.Duration(req.WaitMicros)*time.Microsecond+base.RequestTimeout)
+	defer cancel()
+	switch {
+	case node != r.cfg.Node:
+		return r.changesThere(ctx, node, id, req)
+	case !r.readsLocally(id):
+		return nil, r.Absent(id)
+	}
+	return r.changesHere(ctx, id, req)
+}
+
+func (r *Router) changesThere(
+	ctx context.Context, node base.NodeID, id base.RangeID, req *kvpb.ChangesRequest,
+) (*kvpb.ChangesResponse, error) {
+	body, err := proto.Marshal(req)
+	if err != nil {
+		return nil, err
+	}
+	out := &kvpb.ChangesResponse{}
+	return out, r.stream(node).call(ctx, id, kvpb.RequestKind_REQUEST_KIND_CHANGES, body, out)
 }
 
 func (r *Router) changesHere(

@@ -10,14 +10,19 @@ import (
 
 	"github.com/cairndb/cairn/api/batchpb"
 	"github.com/cairndb/cairn/internal/nodepb"
-	"github.com/cairndb/cairn/node/etcdapi"
 )
 
-// codec is gRPC's protobuf codec, but passes encoded watch responses through. An event is encoded once, when it is
-// applied, and all watchers are sent the same bytes.
+// codec is gRPC's protobuf codec, but passes an encodedMessage through. An event or a route is encoded once, and all
+// watchers are sent the same bytes.
 type codec struct {
 	encoding.CodecV2
 	clients *traffic
+}
+
+// encodedMessage is a message in wire format, such as etcdapi.EncodedResponse. Its buffers belong to no pool.
+type encodedMessage interface {
+	Buffers() mem.BufferSlice
+	Len() int
 }
 
 // traffic counts the bytes of messages with clients, before compression.
@@ -48,8 +53,8 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	if t, ok := v.(*trackedMessage); ok {
 		return c.marshalTracked(t)
 	}
-	if r, ok := v.(*etcdapi.EncodedResponse); ok {
-		c.clients.sent.Add(uint64(r.Buffers().Len()))
+	if r, ok := v.(encodedMessage); ok {
+		c.clients.sent.Add(uint64(r.Len()))
 		return r.Buffers(), nil
 	}
 	out, err := c.CodecV2.Marshal(v)
@@ -62,7 +67,7 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 // marshalTracked encodes a message that counts against the backlog. It avoids gRPC's pool, whose buffers can be many
 // times larger than the message that is counted.
 func (c codec) marshalTracked(t *trackedMessage) (out mem.BufferSlice, err error) {
-	if e, ok := t.message.(*etcdapi.EncodedResponse); ok {
+	if e, ok := t.message.(encodedMessage); ok {
 		out = e.Buffers()
 	} else {
 		var raw []byte

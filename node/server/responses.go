@@ -261,7 +261,7 @@ func (r *reservation) Cancel() {
 
 // sizeOf returns the encoded size of a message.
 func sizeOf(message any) int {
-	if e, ok := message.(*etcdapi.EncodedResponse); ok {
+	if e, ok := message.(encodedMessage); ok {
 		return e.Len()
 	}
 	m, _ := message.(proto.Message)

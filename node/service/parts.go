@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/operations"
+	"github.com/cairndb/cairn/node/routefeed"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/security/authz"
 	"github.com/cairndb/cairn/node/watch"
@@ -36,6 +37,7 @@ type Parts struct {
 	Operations  *operations.Manager
 	Store       Store
 	Shards      Shards
+	Routes      *routefeed.Feeds
 	Events      *events.Log
 	Delivery    Delivery
 	Inspector   *inspect.Inspector

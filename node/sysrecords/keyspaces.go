@@ -18,7 +18,7 @@ import (
 )
 
 // keyspacePrefix is the prefix of the records of keyspaces: keyspace/<name>.
-const keyspacePrefix = base.KeyspaceRecordPrefix
+const keyspacePrefix = "keyspace/"
 
 // KeyspaceKey returns the key of a keyspace's record, a metapb.KeyspaceRecord.
 func KeyspaceKey(name string) []byte { return []byte(keyspacePrefix + name) }

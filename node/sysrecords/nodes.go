@@ -11,7 +11,7 @@ import (
 )
 
 // nodePrefix is the prefix of the node records: node/<id>. Ids are encoded in eight bytes, so that keys sort by id.
-const nodePrefix = base.NodeRecordPrefix
+const nodePrefix = "node/"
 
 // NodeKey returns the key of a node's record.
 func NodeKey(id uint64) []byte { return binary.BigEndian.AppendUint64([]byte(nodePrefix), id) }
