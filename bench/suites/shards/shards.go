@@ -28,6 +28,7 @@ themselves: it lasts from Yield, or from the kill, until a copy has returned fro
   idle          CPU, log syncs, and the TCP segments of the whole machine, with and without shards, for --length
   drain, kill   the node with the most leaders is drained, or killed
   status        the duration of cairn status, also with a killed and with a hanging node (Cairn only)
+  routes        --followers clients follow the stream of routes on one node, and another node is killed (Cairn only)
   join          some shards become large and others hot, and then a node joins (Cairn only)
   decommission  a node is removed (Cairn only)`
 
@@ -45,7 +46,7 @@ type manager interface {
 
 type options struct {
 	*suite.Env
-	nodes, shards             int
+	nodes, shards, followers  int
 	largeShardBytes           int
 	writeInterval, settleTime time.Duration
 	parts, managers           []string
@@ -74,12 +75,13 @@ func Suite() suite.Suite {
 		Method:  method,
 		Rounds:  1,
 		Length:  30 * time.Second,
-		Quick:   "--shards=30 --large-bytes=4096 --settle=2s --length=2s",
+		Quick:   "--shards=30 --followers=10 --large-bytes=4096 --settle=2s --length=2s",
 		Flags: func(f *pflag.FlagSet) {
 			f.StringSliceVar(&o.parts, "parts", partNames(), "measurements to make")
 			f.StringSliceVar(&o.managers, "managers", []string{"cairn", "etcd"}, "managers to compare")
 			f.IntVar(&o.nodes, "nodes", 5, "number of nodes")
 			f.IntVar(&o.shards, "shards", 1000, "number of shards")
+			f.IntVar(&o.followers, "followers", 1000, "number of clients that follow the routes")
 			f.IntVar(&o.largeShardBytes, "large-bytes", 1<<20, "size of the large shards before the join")
 			f.DurationVar(&o.writeInterval, "every", 500*time.Millisecond, "interval between the writes to a shard")
 			f.DurationVar(&o.settleTime, "settle", 15*time.Second, "time without moves that precedes each part")
@@ -88,15 +90,17 @@ func Suite() suite.Suite {
 	}
 }
 
-func partNames() []string { return []string{"idle", "drain", "kill", "status", "join", "decommission"} }
+func partNames() []string {
+	return []string{"idle", "drain", "kill", "status", "routes", "join", "decommission"}
+}
 
 func (o *options) compare(ctx context.Context, env *suite.Env) error {
 	partsErr := suite.CheckChoices("parts", o.parts, partNames()...)
 	if err := errors.Join(partsErr, suite.CheckChoices("managers", o.managers, "cairn", "etcd")); err != nil {
 		return err
 	}
-	if o.nodes < copiesPerShard || o.shards <= o.nodes {
-		return fmt.Errorf("the suite needs at least %d nodes, and more shards than nodes", copiesPerShard)
+	if o.nodes < copiesPerShard || o.shards <= o.nodes || o.followers < 1 {
+		return fmt.Errorf("the suite needs at least %d nodes, more shards than nodes, and a follower", copiesPerShard)
 	}
 	o.Env, o.table = env, env.NewTable(fmt.Sprintf("%d shards on %d nodes", o.shards, o.nodes), "etcd")
 	for round := range env.Rounds {
@@ -125,7 +129,7 @@ func (db *database) run(ctx context.Context) (err error) {
 	if db.subject == "cairn" {
 		m := &cairnManager{db: db}
 		db.manager, parts["join"], parts["decommission"] = m, m.join, m.decommission
-		parts["status"] = m.status
+		parts["status"], parts["routes"] = m.status, m.routes
 	}
 	db.topology, err = newTopology(db.nodes, db.shards)
 	if err != nil {

@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// observedDB prints a line when a shard stops for a hand-over, and when it serves. Clients cannot time these pauses,
-// because most of them fall between two writes.
+// observedDB prints a line when a shard stops for a hand-over, when it is elected, and when it serves. Clients cannot
+// time these pauses, because most of them fall between two writes.
 type observedDB struct{ *shardkv.DB }
 
 // Yield implements shard.Storage.
@@ -25,6 +25,7 @@ func (db observedDB) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to s
 
 // Lead implements shard.Storage. The copy serves once it also holds the lease, which can only be polled.
 func (db observedDB) Lead(ctx context.Context, c shard.Copy) error {
+	fmt.Println("elect", c.ID, time.Now().UnixNano())
 	if err := db.DB.Lead(ctx, c); err != nil {
 		return err
 	}
@@ -42,14 +43,15 @@ func (db observedDB) Lead(ctx context.Context, c shard.Copy) error {
 
 // timeline collects the lines of each observedDB. Lines of different processes can arrive out of order.
 type timeline struct {
-	mu            sync.Mutex
-	stops, serves map[shard.ID][]time.Time
+	mu                       sync.Mutex
+	stops, elections, serves map[shard.ID][]time.Time
 }
 
 func (t *timeline) reset() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.stops, t.serves = map[shard.ID][]time.Time{}, map[shard.ID][]time.Time{}
+	t.elections = map[shard.ID][]time.Time{}
 }
 
 func (t *timeline) read(output io.Reader) {
@@ -68,9 +70,12 @@ func (t *timeline) read(output io.Reader) {
 func (t *timeline) add(event string, id shard.ID, at time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if event == "stop" {
+	switch event {
+	case "stop":
 		t.stops[id] = append(t.stops[id], at)
-	} else {
+	case "elect":
+		t.elections[id] = append(t.elections[id], at)
+	default:
 		t.serves[id] = append(t.serves[id], at)
 	}
 }
@@ -80,6 +85,16 @@ func (t *timeline) served() int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return len(t.serves)
+}
+
+// electedAt returns when a copy of a shard was first asked to lead since the last reset, or the zero time.
+func (t *timeline) electedAt(id shard.ID) time.Time {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if len(t.elections[id]) == 0 {
+		return time.Time{}
+	}
+	return slices.MinFunc(t.elections[id], time.Time.Compare)
 }
 
 // pauses returns the time from each stop until the shard served again. It returns false while a shard is stopped.
