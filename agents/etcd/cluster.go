@@ -1,15 +1,16 @@
 package etcd
 
 import (
-	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
+	"net/http"
 	"slices"
 	"sync"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
@@ -17,181 +18,205 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// view is the state of a cluster that has a quorum.
-type view struct {
-	leader  replica
-	members []*pb.Member                        // the result of a linearizable read
-	status  map[string]*clientv3.StatusResponse // the status of each server that answered, by peer URL
-}
+// This file has the work of a leader: it changes the members, and reports their progress.
 
-var errGroupDropped = errors.New("the group was dropped: a newer one uses the addresses of its members")
+// change is a request to the leader. target is the member that it concerns, or nil if etcd does not list that member.
+type change func(c *clientv3.Client, target *etcdMember, all []etcdMember) error
 
-// survey asks all replicas for their status, and the leader for the members. It skips leaders of dropped groups, which
-// may still run at the same addresses.
-func survey(ctx context.Context, p placement) (*view, error) {
-	all := make([]*clientv3.StatusResponse, len(p.Replicas))
-	var wg sync.WaitGroup
-	for i, r := range p.Replicas {
-		wg.Go(func() { all[i], _ = statusOf(ctx, r) }) // the status of a server that is down stays nil
+var errNotListed = errors.New("etcd does not list that member")
+
+// AddLearner implements shard.Raft.
+func (s *Storage) AddLearner(ctx context.Context, id shard.ID, p shard.Peer) error {
+	srv, err := s.server(id)
+	if err != nil {
+		return err
 	}
-	wg.Wait()
-	v := &view{status: map[string]*clientv3.StatusResponse{}}
-	var leaders []replica
-	for i, st := range all {
-		if st == nil {
-			continue
-		}
-		v.status[p.Replicas[i].PeerURL] = st
-		if st.Leader == st.Header.MemberId {
-			leaders = append(leaders, p.Replicas[i])
-		}
+	url, err := srv.currentMembership().peerURL(p)
+	if err != nil {
+		return err
 	}
-	slices.SortFunc(leaders, func(a, b replica) int {
-		return cmp.Compare(v.status[b.PeerURL].RaftTerm, v.status[a.PeerURL].RaftTerm)
+	return srv.change(ctx, p.Member, func(c *clientv3.Client, target *etcdMember, all []etcdMember) error {
+		if target != nil {
+			return nil
+		}
+		// etcd does not check for which member a message is meant, so two members must never share an address.
+		if slices.ContainsFunc(all, func(e etcdMember) bool { return e.sharesAddress(url) }) {
+			return fmt.Errorf("an earlier member at %s has not been removed yet", p.Endpoint)
+		}
+		_, err := c.MemberAddAsLearner(c.Ctx(), []string{url})
+		return err
 	})
-	err := errors.New("etcd has no leader")
-	for _, v.leader = range leaders {
-		_, err = call(ctx, v.leader, requestTimeout, func(c *clientv3.Client) (any, error) {
-			return c.Get(c.Ctx(), "/", clientv3.WithCountOnly())
-		})
-		if err == nil { // etcd 3.4 has no linearizable member list, but a list that follows this read is current
-			v.members, err = membersOf(ctx, v.leader)
+}
+
+// Promote implements shard.Raft.
+func (s *Storage) Promote(ctx context.Context, id shard.ID, p shard.Peer) error {
+	return s.change(ctx, id, p.Member, func(c *clientv3.Client, target *etcdMember, _ []etcdMember) (err error) {
+		if target == nil {
+			return errNotListed
+		} else if target.IsLearner {
+			_, err = c.MemberPromote(c.Ctx(), target.ID)
 		}
-		switch group := groupOf(v.members); {
-		case err != nil:
+		return err
+	})
+}
+
+// Remove implements shard.Raft.
+func (s *Storage) Remove(ctx context.Context, id shard.ID, member uint64) error {
+	return s.change(ctx, id, member, func(c *clientv3.Client, target *etcdMember, _ []etcdMember) (err error) {
+		if target != nil {
+			_, err = c.MemberRemove(c.Ctx(), target.ID)
+		}
+		return err
+	})
+}
+
+// Transfer implements shard.Raft.
+func (s *Storage) Transfer(ctx context.Context, id shard.ID, to shard.Peer) error {
+	return s.change(ctx, id, to.Member, func(c *clientv3.Client, target *etcdMember, _ []etcdMember) error {
+		if target == nil {
+			return errNotListed
+		}
+		_, err := c.MoveLeader(c.Ctx(), target.ID)
+		return err
+	})
+}
+
+func (s *Storage) change(ctx context.Context, id shard.ID, member uint64, do change) error {
+	srv, err := s.server(id)
+	if err != nil {
+		return err
+	}
+	return srv.change(ctx, member, do)
+}
+
+// change sends a request to the local etcd, if that leads. The target is from the latest committed configuration.
+func (s *server) change(ctx context.Context, member uint64, do change) error {
+	s.changing.Lock()
+	defer s.changing.Unlock()
+	m := s.currentMembership()
+	_, err := call(ctx, s.address.clientURL(), requestTimeout, func(c *clientv3.Client) (any, error) {
+		// etcd 3.4 has no linearizable list of members. But this request passes through the log, so a list that follows
+		// it is current. Unlike a read of a key, it works during an alarm, and does not count as a client's request.
+		if _, err := c.AlarmList(c.Ctx()); err != nil {
 			return nil, err
-		case group == p.GroupID:
-			return v, nil
-		case group > p.GroupID: // a newer group has a higher id
-			err = errGroupDropped
-		default:
-			err = fmt.Errorf("the leader at %s belongs to another group, which was dropped", v.leader.ClientURL)
 		}
-	}
-	return nil, err
-}
-
-// reconcile makes at most one membership change towards p, and reports whether it attempted a change. Promotions come
-// first, so that replacing a member does not lower the number of live voters.
-func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err error) {
-	if v.leader.ID != p.Self.ID || shard.Epoch(v.status[p.Self.PeerURL].RaftTerm) != p.Epoch {
-		return false, fmt.Errorf("this member does not lead in term %d", p.Epoch)
-	}
-	var learner *pb.Member // etcd allows only one learner at a time
-	for _, m := range v.members {
-		if m.IsLearner {
-			learner = m
+		own, err := c.Status(c.Ctx(), s.address.clientURL())
+		if err != nil {
+			return nil, err
+		} else if own.Leader != m.EtcdID || own.Header.MemberId != m.EtcdID {
+			return nil, errors.New("this member does not lead")
 		}
-		if r := p.replicaAt(m.PeerURLs[0]); m.IsLearner && r != nil && r.Voter && v.isCaughtUp(m) {
-			return true, v.change(ctx, func(c *clientv3.Client) (any, error) { return c.MemberPromote(c.Ctx(), m.ID) })
+		members, err := membersAt(c.Ctx(), s.address)
+		if err != nil {
+			return nil, err
 		}
-	}
-	for _, m := range v.members {
-		// A leaving member can be removed at once, because Cairn never undoes a replacement. If the leader itself is
-		// leaving, Cairn first transfers the leadership.
-		if r := p.replicaAt(m.PeerURLs[0]); r == nil || r.Leaving && r.ID != p.Self.ID {
-			return true, v.remove(ctx, m)
-		}
-	}
-	for _, r := range p.Replicas {
-		switch m := v.member(r); {
-		case m != nil || r.Leaving:
-		case learner == nil:
-			return true, v.change(ctx, func(c *clientv3.Client) (any, error) {
-				return c.MemberAddAsLearner(c.Ctx(), []string{r.PeerURL})
-			})
-		case !v.isCaughtUp(learner) && p.replicaAt(learner.PeerURLs[0]).ID < r.ID:
-			// A dead learner must not block its replacement.
-			return true, v.remove(ctx, learner)
-		}
-	}
-	return false, nil
-}
-
-// remove removes a member, unless the others would have no quorum.
-func (v *view) remove(ctx context.Context, m *pb.Member) error {
-	others := slices.DeleteFunc(voters(v.members), func(o *pb.Member) bool { return o == m })
-	n := len(others)
-	up := len(slices.DeleteFunc(others, func(o *pb.Member) bool { return !v.isCaughtUp(o) }))
-	if !m.IsLearner && 2*up <= n {
-		return fmt.Errorf("without %s only %d of %d voters would be up", m.PeerURLs[0], up, n)
-	}
-	return v.change(ctx, func(c *clientv3.Client) (any, error) { return c.MemberRemove(c.Ctx(), m.ID) })
-}
-
-func (v *view) change(ctx context.Context, f func(*clientv3.Client) (any, error)) error {
-	_, err := call(ctx, v.leader, requestTimeout, f)
+		return nil, do(c, m.find(members, member), members)
+	})
 	return err
 }
 
-// member returns the member at the address of a replica, or nil.
-func (v *view) member(r replica) *pb.Member {
-	if i := slices.IndexFunc(v.members, func(m *pb.Member) bool { return m.PeerURLs[0] == r.PeerURL }); i >= 0 {
-		return v.members[i]
+// progressOf returns shard.RaftStatus.Members. etcd does not reveal the progress of followers, so it asks each of them.
+func (m membership) progressOf(
+	ctx context.Context, members []etcdMember, leader *clientv3.StatusResponse,
+) []shard.MemberProgress {
+	all := make([]shard.MemberProgress, len(members))
+	var wg sync.WaitGroup
+	for i, e := range members {
+		all[i] = shard.MemberProgress{Member: m.idOf(e), Voter: !e.IsLearner, CaughtUp: e.ID == leader.Leader}
+		if all[i].CaughtUp || len(e.ClientURLs) == 0 { // a member announces that URL after each start
+			continue
+		}
+		wg.Go(func() {
+			st, err := statusOf(ctx, e.ClientURLs[0])
+			all[i].CaughtUp = err == nil && st.Header.MemberId == e.ID && st.Leader == leader.Leader &&
+				st.RaftAppliedIndex+caughtUpEntries >= leader.RaftIndex
+		})
+	}
+	wg.Wait()
+	return all
+}
+
+// updateAddresses corrects the peer URLs of the members that have moved.
+//
+// In etcd 3.4, such an update makes a learner look like a voter. So a learner is removed instead, and Cairn adds it
+// again.
+func (s *server) updateAddresses(ctx context.Context, m membership, members []etcdMember) {
+	for _, p := range m.Peers {
+		url, err := m.peerURL(p)
+		if e := m.find(members, p.Member); err != nil || e == nil || slices.Contains(e.PeerURLs, url) {
+			continue
+		}
+		err = s.change(ctx, p.Member, func(c *clientv3.Client, target *etcdMember, _ []etcdMember) (err error) {
+			if target == nil {
+				return errNotListed
+			} else if target.IsLearner {
+				_, err = c.MemberRemove(c.Ctx(), target.ID)
+			} else {
+				_, err = c.MemberUpdate(c.Ctx(), target.ID, []string{url})
+			}
+			return err
+		})
+		s.log.Info("updating the address of a member", "url", url, "error", err)
+	}
+}
+
+// listingOfPeers asks all peers for their members, and returns the first answer that lists the local member, or nil.
+func (m membership) listingOfPeers(ctx context.Context) []etcdMember {
+	addresses := m.addresses()
+	answers := make([][]etcdMember, len(addresses))
+	var wg sync.WaitGroup
+	for i, a := range addresses {
+		wg.Go(func() { answers[i], _ = membersAt(ctx, a) }) // a peer that is down lists no members
+	}
+	wg.Wait()
+	for _, members := range answers {
+		if m.find(members, m.Member) != nil {
+			return members
+		}
 	}
 	return nil
 }
 
-// isCaughtUp reports whether a member is up, knows the leader, and has caught up.
-func (v *view) isCaughtUp(m *pb.Member) bool {
-	st, leader := v.status[m.PeerURLs[0]], v.status[v.leader.PeerURL]
-	return st != nil && st.Header.MemberId == m.ID && st.Leader == leader.Leader &&
-		st.RaftAppliedIndex+caughtUpEntries >= leader.RaftIndex
+// membersAt returns the configuration that a server has applied. Unlike the API for clients, the one for peers also
+// answers on a learner, and without a quorum.
+func membersAt(ctx context.Context, a address) (members []etcdMember, _ error) {
+	err := get(ctx, "http://"+a.forPeers().String()+"/members", func(body io.Reader) error {
+		return json.NewDecoder(body).Decode(&members)
+	})
+	return members, err
 }
 
-// followers returns the progress of the other replicas. A voter that has lost its data rejoins as an etcd learner, and
-// counts as caught up only after it has been promoted.
-func (v *view) followers(p placement) (out []shard.Follower) {
-	for _, r := range p.Replicas {
-		if m := v.member(r); m != nil && r.ID != p.Self.ID {
-			out = append(out, shard.Follower{Replica: r.ID, CaughtUp: v.isCaughtUp(m) && !(r.Voter && m.IsLearner)})
-		}
-	}
-	return out
-}
-
-func voters(all []*pb.Member) []*pb.Member {
-	return slices.DeleteFunc(slices.Clone(all), func(m *pb.Member) bool { return m.IsLearner })
-}
-
-// moveLeader transfers the leadership between two replicas. It fails if the successor is not in the given term.
-func moveLeader(ctx context.Context, from replica, term shard.Epoch, to replica) error {
-	st, err := statusOf(ctx, to)
+func get(ctx context.Context, url string, read func(body io.Reader) error) error {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return err
 	}
-	if shard.Epoch(st.RaftTerm) != term {
-		return fmt.Errorf("the successor is in term %d, not %d", st.RaftTerm, term)
+	client := http.Client{Transport: &http.Transport{DisableKeepAlives: true, DisableCompression: true}}
+	resp, err := client.Do(req)
+	if err != nil {
+		return err
 	}
-	_, err = call(ctx, from, requestTimeout, func(c *clientv3.Client) (any, error) {
-		return c.MoveLeader(c.Ctx(), st.Header.MemberId)
-	})
-	return err
+	defer resp.Body.Close()
+	return read(resp.Body)
 }
 
-func statusOf(ctx context.Context, r replica) (*clientv3.StatusResponse, error) {
-	return call(ctx, r, statusTimeout, func(c *clientv3.Client) (*clientv3.StatusResponse, error) {
-		return c.Status(c.Ctx(), r.ClientURL)
+func statusOf(ctx context.Context, clientURL string) (*clientv3.StatusResponse, error) {
+	return call(ctx, clientURL, statusTimeout, func(c *clientv3.Client) (*clientv3.StatusResponse, error) {
+		return c.Status(c.Ctx(), clientURL)
 	})
-}
-
-// membersOf returns the members as one voter knows them.
-func membersOf(ctx context.Context, r replica) ([]*pb.Member, error) {
-	resp, err := call(ctx, r, statusTimeout, func(c *clientv3.Client) (*clientv3.MemberListResponse, error) {
-		return c.MemberList(c.Ctx(), clientv3.WithSerializable())
-	})
-	return (*pb.MemberListResponse)(resp).GetMembers(), err
 }
 
 // call sends a request to one server. It opens a new connection, because gRPC would delay an existing connection that
 // has failed before.
 func call[T any](
-	ctx context.Context, r replica, timeout time.Duration, f func(*clientv3.Client) (T, error),
+	ctx context.Context, clientURL string, timeout time.Duration, f func(*clientv3.Client) (T, error),
 ) (resp T, err error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	c, err := clientv3.New(clientv3.Config{
-		Endpoints:   []string{r.ClientURL},
+		Endpoints:   []string{clientURL},
 		Context:     ctx,
 		Logger:      zap.NewNop(),
 		DialOptions: []grpc.DialOption{grpc.WithNoProxy()},
@@ -201,7 +226,7 @@ func call[T any](
 	}
 	defer c.Close()
 	if resp, err = f(c); err != nil {
-		err = fmt.Errorf("%s: %w", r.ClientURL, err)
+		err = fmt.Errorf("%s: %w", clientURL, err)
 	}
 	return resp, err
 }

@@ -1,6 +1,7 @@
 package etcd
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -15,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
-// outage is what the agent knows about a server that restarts do not cure. Unlike a failure, it outlasts Follow.
+// outage is what the agent knows about a server that restarts do not cure. Unlike a failure, it outlasts a start.
 type outage struct {
 	reason    string    // why the copy is Down, or ""
 	exits     int       // of the servers in a row that have not worked for stableAfter
@@ -37,7 +38,7 @@ func (s *Storage) Check(ctx context.Context, id shard.ID) (shard.Conditions, err
 		return nil, err
 	}
 	found := slices.Concat(srv.currentStatus().Conditions, s.machine.Conditions())
-	if _, err := statusOf(ctx, srv.currentPlacement().Self); err != nil {
+	if _, err := statusOf(ctx, srv.address.clientURL()); err != nil {
 		found = found.With("unreachable", shard.Unfit, "etcd does not answer at its address: "+err.Error())
 	}
 	written := make(chan error, 1)
@@ -54,12 +55,45 @@ func (s *Storage) Check(ctx context.Context, id shard.ID) (shard.Conditions, err
 	return found, nil
 }
 
+// onExit records why etcd has stopped. output is the end of what it has printed. The exit of a removed member is no
+// fault, and Cairn deletes that member next.
+func (s *server) onExit(reason error, output []byte) {
+	isRemoved := bytes.Contains(output, []byte("has been permanently removed from the cluster"))
+	isFault := !isRemoved && !errors.Is(reason, context.Canceled)
+	if isFault {
+		s.log.Warn("etcd has stopped", "reason", reason)
+	}
+	s.update(func(st *shard.RaftStatus) {
+		s.state, s.silentPolls, s.found = health.StateStopped, 0, nil
+		st.Leader, st.Members = 0, nil
+		if isRemoved {
+			s.found = shard.Conditions{
+				{Kind: "removed", Effect: shard.Unfit, Text: "etcd has removed the member", Total: 1},
+			}
+		} else if isFault {
+			s.failure = fmt.Sprint("etcd has stopped: ", reason)
+			s.outage.onExit(s.failure)
+		}
+	})
+}
+
+// onObstacle records why etcd cannot start yet.
+func (s *server) onObstacle(err error) {
+	s.update(func(*shard.RaftStatus) {
+		if errors.Is(err, errNotAdded) {
+			s.found = shard.Conditions{{Kind: "joining", Effect: shard.Unfit, Text: err.Error(), Total: 1}}
+		} else {
+			s.failure = err.Error()
+		}
+	})
+}
+
 // onSilence records a poll that etcd has not answered. It returns an error if etcd must be restarted. A member is also
 // silent while it replays its log or receives a snapshot, and while it waits for a quorum after a start.
 func (s *server) onSilence(etcd *process.Process) (err error) {
 	state, moved := etcd.State(), process.ReadIO(etcd.PID())
-	s.update(func(st *shard.Status) {
-		st.Election.Leader, st.Followers = 0, nil
+	s.update(func(st *shard.RaftStatus) {
+		st.Leader, st.Members = 0, nil
 		s.state = health.StateConnecting
 		s.silentPolls++
 		advances := s.outage.onSilence(state, moved)

@@ -12,15 +12,23 @@ import (
 )
 
 // This file deletes and keeps the data of members. Whatever a member has acknowledged, a majority has too. So data is
-// redundant if the agent has seen its member with a leader, and if the cluster has continued without it. After a
-// recovery, Cairn does not know the latter, and calls SetAside before Drop.
+// redundant if the agent has seen its member with a leader, and if the cluster has continued without it. If Cairn does
+// not know the latter, it calls SetAside before Delete.
 
 // labelEpoch is the epoch of all labels, because etcd's terms say nothing about the worth of data.
 const labelEpoch = 0
 
 var isReplicated = datadir.RedundantAt(labelEpoch)
 
-// SetAside implements shard.Keeper. It leaves the member in the cluster: the next Follow replaces it.
+// Delete implements shard.Raft. It keeps data that is not known to have been that of a working member.
+func (s *Storage) Delete(ctx context.Context, id shard.ID) error {
+	if _, err := s.server(id); err != nil { // Status has not reported such data, so Cairn has not judged it
+		return s.SetAside(ctx, id, nil /* note */)
+	}
+	return s.remove(id, func(data *datadir.Dir) (string, error) { return data.Discard(isReplicated) })
+}
+
+// SetAside implements shard.Keeper.
 func (s *Storage) SetAside(_ context.Context, id shard.ID, _ []byte) error {
 	return s.remove(id, func(data *datadir.Dir) (string, error) {
 		return data.SetAside(data.KeptSuffix(), "Cairn has asked for it")
@@ -49,20 +57,23 @@ func (s *Storage) DeleteKept(_ context.Context, name string) error {
 
 // remove stops the member of a shard, if there is one. It then disposes of its data, and forgets it.
 func (s *Storage) remove(id shard.ID, dispose func(*datadir.Dir) (kept string, _ error)) error {
+	s.lifecycle.Lock()
+	defer s.lifecycle.Unlock()
 	data := s.dataDir(id)
 	if srv, err := s.server(id); err == nil {
 		srv.stop()
 		data = srv.data
 	}
-	s.following.Lock()
-	defer s.following.Unlock()
-	s.mu.Lock()
-	delete(s.servers, id)
-	s.mu.Unlock()
 	if _, err := dispose(data); err != nil {
 		return err
 	}
-	return data.RemoveStateFiles()
+	if err := data.RemoveStateFiles(); err != nil {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.servers, id)
+	return nil
 }
 
 func (s *Storage) dataDir(id shard.ID) *datadir.Dir {

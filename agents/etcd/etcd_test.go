@@ -5,24 +5,17 @@ package etcd_test
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
-	"log/slog"
 	"net/http"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/cairndb/cairn/agents/etcd"
 	"github.com/cairndb/cairn/internal/rig"
-	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 //test:ci
@@ -69,8 +62,7 @@ func TestCairnManagesMembers(t *testing.T) {
 	_, followers = c.settle("the members agree")
 	for i, deleted := range []bool{false, true} {
 		n, old := followers[i], followers[i].member
-		n.Signal(rig.Agent, syscall.SIGKILL)
-		c.Await("the exit", func() error { return unless(len(n.PIDs(rig.Agent|rig.Server)) == 0, "it runs") })
+		c.killAgent(n)
 		if deleted {
 			n.MayLoseCopy()
 			c.Must(os.Rename(n.Path("etcd"), n.Path("deleted-while-down")))
@@ -97,184 +89,12 @@ func TestCairnManagesMembers(t *testing.T) {
 	}
 }
 
-func TestDropBeforeConfirmKeepsQuorum(t *testing.T) {
-	t.Parallel()
-	h := newHarness(t)
-	members := h.members(4)
-	all := h.bootstrap(1, members, members)
-	h.Must(all[1].Close(h.ctx))
-	h.Must(all[2].Close(h.ctx))
-	if err := all[3].Drop(h.ctx, 0); err == nil {
-		t.Fatal("Drop succeeded while only one of the other three members was up")
-	}
-	h.open(all[1].dir) // without a call of Follow
-	h.Await("Drop succeeds", func() error { return all[3].Drop(h.ctx, 0) })
-	h.put(members[0].Endpoint) // two voters are a quorum only if the fourth was removed
-}
-
-func TestNewGroupIgnoresMemberOfDroppedOne(t *testing.T) {
-	t.Parallel()
-	h := newHarness(t)
-	members := h.members(3)
-	for _, s := range h.bootstrap(1, members, members)[:2] {
-		h.Must(s.Drop(h.ctx, 0))
-	}
-	h.bootstrap(2, members, members[:2])
-}
-
-func TestNewMemberIgnoresLeaderOfDroppedGroup(t *testing.T) {
-	t.Parallel()
-	h := newHarness(t)
-	members := h.members(3)
-	h.Must(h.bootstrap(1, members, members)[0].Drop(h.ctx, 0))
-	s := h.open(t.TempDir())
-	h.Must(s.Follow(h.ctx, shard.Copy{
-		GroupID:    2,
-		Replica:    1,
-		Epoch:      2,
-		Members:    members,
-		Generation: 1,
-		Notify:     func() {},
-	}))
-	h.Await("the new member has found the old leader", func() error {
-		return unless(s.logged("belongs to another group") || s.logged("was removed"), "it has not")
-	})
-	if s.logged("was removed") {
-		t.Fatal("the new member removed its predecessor from the old cluster, in order to join it")
-	}
-	h.awaitMembers(members[1], 3)
-}
-
-func TestMemberThatMissedDropOfGroup(t *testing.T) {
-	t.Parallel()
-	h := newHarness(t)
-	members := h.members(5)
-	all := h.bootstrap(1, members, members)
-	h.Must(all[4].Close(h.ctx))
-	for i, s := range all[:4] {
-		h.Await("Drop succeeds", func() error { return s.Drop(h.ctx, 0) })
-		if i < 2 { // the last two do not remove themselves
-			h.awaitMembers(members[2], 4-i)
-			h.awaitMembers(members[3], 4-i)
-		}
-	}
-	late := h.open(all[4].dir)
-	if err, want := late.Drop(h.ctx, 0), "stop the agent, and move "+late.dir+"/0 away"; err == nil ||
-		!strings.Contains(err.Error(), want) {
-		t.Errorf("Drop returned %v, want an error with %q", err, want)
-	}
-
-	if late.Follow(h.ctx, shard.Copy{
-		GroupID:    2,
-		Replica:    5,
-		Members:    members,
-		Generation: 1,
-		Notify:     func() {},
-	}) == nil {
-		t.Fatal("the member of the dropped group became a member of the new one")
-	}
-	h.bootstrap(2, members, members[:3]) // proves that the first group was dropped
-	h.Await("Drop succeeds", func() error { return late.Drop(h.ctx, 0) })
-	h.awaitMembers(members[0], 5)
-}
-
-func TestBootstrapIsRepeatedOnlyIfEtcdNeverStarted(t *testing.T) {
-	t.Parallel()
-	h := newHarness(t)
-	members := h.members(1)
-	s := h.open(t.TempDir(), "--mistyped")
-	h.Must(s.Follow(h.ctx, shard.Copy{GroupID: 1, Replica: 1, Members: members, Generation: 1, Notify: func() {}}))
-	h.Await("etcd has failed", func() error { return unless(s.logged("etcd has stopped"), "it has not") })
-	restart := func(deleted string) (started bool) {
-		h.Must(s.Close(h.ctx))
-		if deleted != "" {
-			h.Must(os.RemoveAll(filepath.Join(s.dir, deleted)))
-		}
-		s = h.open(s.dir)
-		h.Await("the agent has decided", func() error {
-			return unless(s.logged("starting etcd") || s.logged("waiting to join"), "it has not")
-		})
-		return s.logged("starting etcd")
-	}
-	if !restart("") {
-		t.Fatal("the agent does not start etcd after the flag was corrected")
-	}
-	h.put(members[0].Endpoint)
-	for _, deleted := range []string{"0/data/member/wal", "0/data"} {
-		if restart(deleted) {
-			t.Fatalf("the agent started etcd without %s, after it had acknowledged a write", deleted)
-		}
-	}
-}
-
-// storage is a Storage that the test calls directly, in place of a Cairn node.
-type storage struct {
-	*etcd.Storage
-	dir    string
-	logged func(text string) bool
-}
-
-func (h harness) open(dir string, flags ...string) storage {
-	log, err := os.Create(filepath.Join(h.TempDir(), "log"))
-	h.Must(err)
-	h.Cleanup(func() { _ = log.Close() })
-	logger := slog.New(slog.NewTextHandler(io.MultiWriter(h.Output(), log), nil)).With("dir", dir)
-	s, err := etcd.Open(etcd.Config{Config: supervisor.Config{Directory: dir}, Flags: flags}, logger)
-	h.Must(err)
-	h.Cleanup(func() { h.Must(s.Close(context.Background())) })
-	return storage{s, dir, func(text string) bool {
-		all, err := os.ReadFile(log.Name())
-		h.Must(err)
-		return strings.Contains(string(all), text)
-	}}
-}
-
-func (h harness) members(n uint64) (all []shard.Member) {
-	for id := range n {
-		all = append(all, shard.Member{Replica: id + 1, Endpoint: fmt.Sprint(h.Subnet, id+1, ":17500"), Voter: true})
-	}
-	return all
-}
-
-// bootstrap starts some members of a new cluster, and waits until each accepts a write.
-func (h harness) bootstrap(group uint64, members, started []shard.Member) (all []storage) {
-	for _, m := range started {
-		s := h.open(h.TempDir())
-		h.Must(s.Follow(h.ctx, shard.Copy{
-			GroupID:    group,
-			Replica:    m.Replica,
-			Members:    members,
-			Generation: 1,
-			Notify:     func() {},
-		}))
-		all = append(all, s)
-	}
-	for _, m := range started {
-		h.put(m.Endpoint)
-	}
-	return all
-}
-
 func (h harness) put(endpoint string) {
 	h.Helper()
 	h.Await(endpoint+" accepts a write", func() error {
 		return h.etcd(endpoint, func(ctx context.Context, c *clientv3.Client) error {
 			_, err := c.Put(ctx, "key", "")
 			return err
-		})
-	})
-}
-
-// awaitMembers waits until a server lists n members.
-func (h harness) awaitMembers(at shard.Member, n int) {
-	h.Helper()
-	h.Await(fmt.Sprintf("%s lists %d members", at.Endpoint, n), func() error {
-		return h.etcd(at.Endpoint, func(ctx context.Context, c *clientv3.Client) error {
-			list, err := c.MemberList(ctx)
-			if err != nil {
-				return err
-			}
-			return unless(len(list.Members) == n, "it lists %v", list.Members)
 		})
 	})
 }

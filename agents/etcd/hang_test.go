@@ -10,27 +10,14 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
 	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 // The server never answers, and a named pipe makes the agent's next write block as it would on a hung disk.
 func TestStatusReportsHungServerWhileWriteHangs(t *testing.T) {
-	dir := t.TempDir()
-	s, err := Open(Config{
-		Config:  supervisor.Config{Directory: dir},
-		Program: "sh",
-		Flags:   []string{"-c", "echo started; exec sleep 600"},
-	}, slog.New(slog.DiscardHandler))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer s.Close(t.Context())
-	self := shard.Member{Replica: 1, Voter: true, Endpoint: "127.77.0.2:23790"}
-	c := shard.Copy{Replica: 1, Members: []shard.Member{self}, Notify: func() {}}
-	if err := s.Follow(t.Context(), c); err != nil {
-		t.Fatal(err)
-	}
+	cfg := Config{Program: "sh", Flags: []string{"-c", "echo started; exec sleep 600"}}
+	s, m := startAlone(t, cfg, "127.77.0.2:23790", slog.New(slog.DiscardHandler))
+	dir := s.cfg.Directory
 	await := func(what string, done func() bool) {
 		t.Helper()
 		reached := make(chan struct{})
@@ -51,7 +38,7 @@ func TestStatusReportsHungServerWhileWriteHangs(t *testing.T) {
 		return len(log) > 0
 	})
 
-	pipe := filepath.Join(dir, "0/placement.json")
+	pipe := filepath.Join(dir, "0", membershipFile)
 	if err := errors.Join(os.Remove(pipe), syscall.Mkfifo(pipe, 0o600)); err != nil {
 		t.Fatal(err)
 	}
@@ -59,11 +46,12 @@ func TestStatusReportsHungServerWhileWriteHangs(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	followed := make(chan error, 1)
-	go func() { followed <- s.Follow(t.Context(), c) }()
+	m.Peers = m.Voters
+	started := make(chan error, 1)
+	go func() { started <- s.Start(t.Context(), m) }()
 	defer func() {
 		_ = silent.Close()
-		<-followed
+		<-started
 	}()
 
 	await("a warning", func() bool {
@@ -71,7 +59,7 @@ func TestStatusReportsHungServerWhileWriteHangs(t *testing.T) {
 		return all[0].Conditions.Reason(shard.Unfit) != ""
 	})
 	await("the state", func() bool { return s.Reports()[0].State == health.StateUnresponsive })
-	if len(followed) > 0 {
-		t.Error("Follow has returned, want it to hang")
+	if len(started) > 0 {
+		t.Error("Start has returned, want it to hang")
 	}
 }

@@ -3,6 +3,7 @@
 package etcd_test
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,6 +12,7 @@ import (
 	"os/user"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -81,6 +83,8 @@ type cluster struct {
 	// config is optional. With it, each node starts its agent, and the agent's file also has these lines.
 	config string
 
+	lastKey atomic.Int64
+
 	mu    sync.Mutex
 	acked []string // the keys whose writes were acknowledged
 }
@@ -110,18 +114,23 @@ func (c *cluster) add() *node {
 	m := c.unstarted[0]
 	c.unstarted = c.unstarted[1:]
 	n := &node{Machine: m, endpoint: endpointOf(m)}
-	n.Write("etcd.yaml", "group: kv\ndirectory: etcd\nlisten: "+n.endpoint+"\nuser: "+c.user()+"\n"+c.config)
-	agent := "group=kv,socket=" + n.Path("etcd/agent.sock") + ",endpoint=" + n.endpoint
-	if c.config != "" {
-		agent = "program=cairn-etcd,file=" + n.Path("etcd.yaml")
-	}
-	n.StartNode("--agent", agent)
+	c.startNode(n)
 	conn, err := grpc.NewClient(n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	c.Must(err)
 	c.Cleanup(func() { _ = conn.Close() })
 	n.admin = clusterpb.NewClusterClient(conn)
 	c.nodes = append(c.nodes, n)
 	return n
+}
+
+// startNode writes the agent's file, and starts the node.
+func (c *cluster) startNode(n *node) {
+	n.Write("etcd.yaml", "group: kv\ndirectory: etcd\nlisten: "+n.endpoint+"\nuser: "+c.user()+"\n"+c.config)
+	agent := "group=kv,socket=" + n.Path("etcd/agent.sock") + ",endpoint=" + n.endpoint
+	if c.config != "" {
+		agent = "program=cairn-etcd,file=" + n.Path("etcd.yaml")
+	}
+	n.StartNode("--agent", agent)
 }
 
 // user returns the name of the test's own user.
@@ -195,14 +204,15 @@ func (c *cluster) agrees(n *node, d *metapb.RangeDescriptor) error {
 			return err
 		}
 		var got, want []string
+		cluster, term := cmp.Or(d.Shard.Raft.GetCluster(), d.Shard.GroupId), d.ShardLeader.Epoch%(1<<40)
 		for _, m := range list.Members {
 			got = append(got, fmt.Sprintf("%s voter=%t leader=%t term=%d",
 				m.Name, !m.IsLearner, m.ID == st.Leader, st.RaftTerm))
 		}
 		for _, r := range d.Replicas {
 			voter, leader := r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER, r.ReplicaId == d.ShardLeader.ReplicaId
-			want = append(want, fmt.Sprintf("replica-%d-group-%d voter=%t leader=%t term=%d",
-				r.ReplicaId, d.Shard.GroupId, voter, leader, d.ShardLeader.Epoch))
+			want = append(want, fmt.Sprintf("member-%d-of-%d voter=%t leader=%t term=%d",
+				cmp.Or(r.MemberId, r.ReplicaId), cluster, voter, leader, term))
 		}
 		slices.Sort(got)
 		slices.Sort(want)
@@ -214,9 +224,11 @@ func (c *cluster) agrees(n *node, d *metapb.RangeDescriptor) error {
 
 // write writes to the leader that Cairn publishes, until stop is called.
 func (c *cluster) write() (stop func()) {
-	cl, err := client.New(client.Config{
-		Endpoints: []string{c.nodes[0].Address(), c.nodes[1].Address(), c.nodes[2].Address()},
-	})
+	var endpoints []string
+	for _, n := range c.nodes {
+		endpoints = append(endpoints, n.Address())
+	}
+	cl, err := client.New(client.Config{Endpoints: endpoints})
 	c.Must(err)
 	c.Cleanup(func() { _ = cl.Close() })
 	var routes *client.ShardMap
@@ -225,9 +237,9 @@ func (c *cluster) write() (stop func()) {
 	ctx, cancel := context.WithCancel(c.ctx)
 	var wg sync.WaitGroup
 	wg.Go(func() {
-		for i, tick := 0, time.Tick(20*time.Millisecond); ctx.Err() == nil; i++ {
+		for tick := time.Tick(20 * time.Millisecond); ctx.Err() == nil; {
 			<-tick
-			key := fmt.Sprint("key", i)
+			key := fmt.Sprint("key", c.lastKey.Add(1))
 			put := func(ctx context.Context, etcd *clientv3.Client) error {
 				_, err := etcd.Put(ctx, key, "")
 				return err

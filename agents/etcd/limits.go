@@ -35,8 +35,6 @@ const (
 	caughtUpEntries = 1000
 	// maxPanicBytes is the end of the log in which the agent looks for a panic. A stack trace takes a few kilobytes.
 	maxPanicBytes = 64 << 10
-	// minVoters is the lowest number of replicas that Cairn allows if the database elects its leaders.
-	minVoters = 3
 )
 
 // logBytes is the space for the log of a new member: the file that etcd writes, and the next one, which it allocates in

@@ -80,7 +80,7 @@ var warningCases = []warningCase{
 }
 
 // topicsWithoutAdvice describe work that ends without an operator.
-var topicsWithoutAdvice = []string{"loading", "snapshot"}
+var topicsWithoutAdvice = []string{"joining", "loading", "removed", "snapshot"}
 
 // topicsWithoutCase are the warnings that no test causes. Only a hand-over reports "unreachable", and only until the
 // agent's polls report the same fault as "unresponsive". Do not add to them.

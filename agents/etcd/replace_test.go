@@ -26,12 +26,7 @@ import (
 // watch, the owner of a lock and a waiter.
 func TestClientsContinueFromEtcdToCairnAndBack(t *testing.T) {
 	t.Parallel()
-	restoreTool, err := exec.LookPath("etcdutl")
-	if err != nil {
-		if restoreTool, err = exec.LookPath("/usr/bin/etcdctl"); err != nil { // bin/etcdctl is too new to restore
-			t.Skip("SKIPPED: needs etcdutl, or Debian's etcd-client")
-		}
-	}
+	tool := restoreTool(t)
 	c := newHarness(t)
 	m := c.Add()
 	endpoint := endpointOf(m)
@@ -84,7 +79,7 @@ func TestClientsContinueFromEtcdToCairnAndBack(t *testing.T) {
 	cairn("snapshot save " + m.Dir + "/back.snap")
 	server.Stop(syscall.SIGKILL)
 	c.run(m.Program, "snapshot", "convert", m.Dir+"/back.snap", m.Dir+"/back.db")
-	c.run(restoreTool,
+	c.run(tool,
 		append([]string{"snapshot", "restore", m.Dir + "/back.db", "--data-dir", m.Dir + "/new"}, member...)...)
 	startEtcd(m.Dir + "/new")
 	if revision := app.continues("on etcd again"); revision <= seen {
@@ -93,6 +88,16 @@ func TestClientsContinueFromEtcdToCairnAndBack(t *testing.T) {
 
 	c.Must(app.owner.Close())
 	c.Must(<-app.waiter)
+}
+
+func restoreTool(t *testing.T) string {
+	tool, err := exec.LookPath("etcdutl")
+	if err != nil {
+		if tool, err = exec.LookPath("/usr/bin/etcdctl"); err != nil { // bin/etcdctl is too new to restore
+			t.Skip("SKIPPED: needs etcdutl, or Debian's etcd-client")
+		}
+	}
+	return tool
 }
 
 func (h harness) run(program string, args ...string) {

@@ -21,12 +21,12 @@ func (s *Storage) Reports() (all []health.Report) {
 	for _, srv := range s.allServers() {
 		st := srv.currentStatus()
 		all = append(all, health.Report{
-			Shard:    st.ID,
-			Port:     int(srv.currentPlacement().Self.clientAddress().Port()),
+			Shard:    st.Shard,
+			Port:     int(srv.address.Port()),
 			State:    srv.currentState(),
-			Epoch:    uint64(st.Election.Term),
+			Epoch:    st.Term,
 			Warnings: st.Conditions.Warnings(),
-			Fields:   []health.Field{health.PositionField(st.Held.Position.Offset)},
+			Fields:   []health.Field{health.PositionField(st.LastIndex)},
 		})
 	}
 	return all
@@ -42,7 +42,7 @@ func (s *server) currentState() string {
 	return s.state
 }
 
-func (s *server) currentStatus() shard.Status {
+func (s *server) currentStatus() shard.RaftStatus {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	st := s.status
@@ -68,7 +68,7 @@ func (s *server) startRouter() *routing.Router {
 	})
 }
 
-func (r routedServer) Epoch() shard.Epoch      { return r.currentStatus().Election.Term }
+func (r routedServer) Epoch() shard.Epoch      { return shard.Epoch(r.currentStatus().Term) }
 func (r routedServer) HasLease() bool          { return r.currentState() == health.StatePrimary }
 func (r routedServer) Patience() time.Duration { return 0 }
 
@@ -78,8 +78,6 @@ func (r routedServer) ObserveRole(last routing.Role) routing.Role {
 		return routing.RolePrimary
 	case state == health.StateStandby:
 		return routing.RoleStandby
-	case state == health.StateObserver:
-		return routing.RoleObserver
 	case state == health.StateConnecting && last != routing.RolePrimary: // an election is in progress
 		return last
 	}
@@ -87,8 +85,8 @@ func (r routedServer) ObserveRole(last routing.Role) routing.Role {
 }
 
 func (r routedServer) Peers() (all []netip.Addr) {
-	for _, peer := range r.currentPlacement().Replicas {
-		all = append(all, peer.clientAddress().Addr())
+	for _, peer := range r.currentMembership().addresses() {
+		all = append(all, peer.Addr())
 	}
 	return all
 }

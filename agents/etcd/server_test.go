@@ -7,24 +7,14 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
 	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
-// A member that joins again and again makes the leader change its members and send a snapshot each time.
+// Each start may make the leader send a snapshot.
 func TestFailingServerIsStartedLessOften(t *testing.T) {
 	starts := make(chan time.Time, 100)
 	log := slog.New(slog.NewTextHandler(startRecorder(starts), nil))
-	s, err := Open(Config{Config: supervisor.Config{Directory: t.TempDir()}, Program: "false"}, log)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer s.Close(t.Context())
-	self := shard.Member{Replica: 1, Voter: true, Endpoint: "127.77.0.1:23790"}
-	c := shard.Copy{Replica: 1, Members: []shard.Member{self}, Notify: func() {}}
-	if err := s.Follow(t.Context(), c); err != nil {
-		t.Fatal(err)
-	}
+	startAlone(t, Config{Program: "false"}, "127.77.0.1:23790", log)
 	first, _, third := <-starts, <-starts, <-starts
 	if got, want := third.Sub(first), 3*retryInterval; got < want {
 		t.Errorf("three starts took %s, want at least %s", got, want)
@@ -41,24 +31,35 @@ func (r startRecorder) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-// Cairn calls Follow again after each failure. That must not make the copy look alive.
-func TestFailingServerStaysDownAfterFollow(t *testing.T) {
-	starts := make(chan time.Time, 100)
-	log := slog.New(slog.NewTextHandler(startRecorder(starts), nil))
-	s, err := Open(Config{Config: supervisor.Config{Directory: t.TempDir()}, Program: "false"}, log)
+// startAlone opens a storage in a new directory, and bootstraps a cluster with one member.
+func startAlone(t *testing.T, cfg Config, endpoint string, log *slog.Logger) (*Storage, shard.RaftMember) {
+	cfg.Directory, cfg.Listen = t.TempDir(), endpoint
+	s, err := Open(cfg, log)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer s.Close(t.Context())
-	self := shard.Member{Replica: 1, Voter: true, Endpoint: "127.77.0.3:23790"}
-	c := shard.Copy{Replica: 1, Members: []shard.Member{self}, Notify: func() {}}
+	t.Cleanup(func() { _ = s.Close(t.Context()) })
+	m := shard.RaftMember{
+		Identity: shard.Identity{Cluster: 1, Member: 1},
+		Mode:     shard.Bootstrap,
+		Voters:   []shard.Peer{{Member: 1, Endpoint: endpoint}},
+		Notify:   func() {},
+	}
+	if err := s.Start(t.Context(), m); err != nil {
+		t.Fatal(err)
+	}
+	return s, m
+}
+
+// Neither a new process nor Cairn's repeated Start must make the copy look alive.
+func TestFailingServerStaysDownAfterStart(t *testing.T) {
+	starts := make(chan time.Time, 100)
+	log := slog.New(slog.NewTextHandler(startRecorder(starts), nil))
+	s, m := startAlone(t, Config{Program: "false"}, "127.77.0.3:23790", log)
 	for range maxExits + 1 {
-		if err := s.Follow(t.Context(), c); err != nil {
-			t.Fatal(err)
-		}
 		<-starts
 	}
-	if err := s.Follow(t.Context(), c); err != nil {
+	if err := s.Start(t.Context(), m); err != nil {
 		t.Fatal(err)
 	}
 	if all, _ := s.Status(t.Context()); all[0].Conditions.Reason(shard.Down) == "" {

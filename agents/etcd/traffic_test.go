@@ -12,12 +12,11 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// The leader's agent reads a key four times a second. If those reads counted, the numbers would never be exact.
+// The leader's agent polls etcd four times a second. If those polls counted, the numbers would never be exact.
 func TestTrafficCountsOnlyClients(t *testing.T) {
 	t.Parallel()
 	h := newHarness(t)
-	members := h.members(1)
-	s := h.bootstrap(1 /* group */, members, members)[0]
+	s := h.bootstrap(1)[0]
 	read := func() (traffic *shard.Traffic) {
 		h.Await("the traffic", func() error {
 			vitals, err := s.Vitals(h.ctx)
@@ -29,12 +28,12 @@ func TestTrafficCountsOnlyClients(t *testing.T) {
 	// Each round ends with an error, so a reading with that error includes the whole round.
 	round := func(before *shard.Traffic) (after *shard.Traffic) {
 		for i := range 20 {
-			h.Must(h.etcd(members[0].Endpoint, func(ctx context.Context, c *clientv3.Client) error {
+			h.Must(h.etcd(s.Endpoint, func(ctx context.Context, c *clientv3.Client) error {
 				_, err := c.Get(ctx, fmt.Sprint(i))
 				return err
 			}))
 		}
-		err := h.etcd(members[0].Endpoint, func(ctx context.Context, c *clientv3.Client) error {
+		err := h.etcd(s.Endpoint, func(ctx context.Context, c *clientv3.Client) error {
 			_, err := c.Put(ctx, "key", "", clientv3.WithLease(404))
 			return err
 		})

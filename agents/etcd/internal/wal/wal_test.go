@@ -1,0 +1,167 @@
+package wal
+
+import (
+	"bytes"
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"go.etcd.io/bbolt"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+)
+
+// The tests of agents/etcd read the logs of a real etcd, and run it on recovered ones.
+
+// member writes the files of a member with the ID 7.
+type member struct {
+	*testing.T
+	dir, segment string
+	encoder      encoder
+}
+
+func newMember(t *testing.T, applied byte) *member {
+	m := &member{T: t, dir: t.TempDir()}
+	m.must(errors.Join(os.Mkdir(m.path(logDir), 0o700), os.Mkdir(m.path(snapDir), 0o700)))
+	db, err := bbolt.Open(m.path("snap/db"), 0o600, &bbolt.Options{NoSync: true})
+	m.must(err)
+	m.must(db.Update(func(tx *bbolt.Tx) error {
+		meta, err := tx.CreateBucket([]byte("meta"))
+		m.must(err)
+		return meta.Put([]byte("consistent_index"), []byte{7: applied})
+	}))
+	m.must(db.Close())
+	m.cut("0.wal")
+	return m
+}
+
+func (m *member) path(name string) string { return filepath.Join(m.dir, name) }
+
+func (m *member) must(err error) {
+	m.Helper()
+	if err != nil {
+		m.Fatal(err)
+	}
+}
+
+// cut starts a segment.
+func (m *member) cut(name string) {
+	m.segment = m.path(logDir + "/" + name)
+	f, err := os.Create(m.segment)
+	m.must(err)
+	m.Cleanup(func() { _ = f.Close() })
+	m.encoder.out = f
+	m.must(m.encoder.write(kindChecksum, nil /* data */))
+	m.write(kindMetadata, &pb.Metadata{NodeID: proto.Uint64(7)})
+}
+
+func (m *member) write(kind uint64, msg proto.Message) {
+	data, err := proto.Marshal(msg)
+	m.must(errors.Join(err, m.encoder.write(kind, data)))
+}
+
+func (m *member) append(index, term uint64) {
+	m.write(kindEntry, &raftpb.Entry{Index: &index, Term: &term, Data: []byte("value")})
+}
+
+func (m *member) want(tail *Tail, want Summary) {
+	m.Helper()
+	if got, err := tail.Read(m.dir); got != want || err != nil {
+		m.Fatalf("got %+v and the error %v, want %+v", got, err, want)
+	}
+}
+
+func TestTailFollowsLog(t *testing.T) {
+	m, tail := newMember(t, 0 /* applied */), new(Tail)
+	m.append(1, 1)
+	m.append(2, 1)
+	m.want(tail, Summary{7, 2, 1})
+	older, err := os.ReadFile(m.segment)
+	m.must(err)
+
+	m.append(3, 1)
+	m.append(2, 2) // a new leader has replaced two entries
+	m.want(tail, Summary{7, 2, 2})
+	m.cut("1.wal")
+	m.want(tail, Summary{7, 2, 2})
+	m.want(new(Tail), Summary{7, 2, 2})
+
+	m.append(3, 2)
+	whole, err := os.ReadFile(m.segment)
+	m.must(errors.Join(err, os.WriteFile(m.segment, bytes.Replace(whole, []byte("value"), make([]byte, 5), 1), 0o600)))
+	m.want(tail, Summary{7, 2, 2}) // etcd is still writing the record
+	m.must(os.WriteFile(m.segment, whole, 0o600))
+	m.want(tail, Summary{7, 3, 2})
+
+	m.must(errors.Join(os.Remove(m.segment), os.WriteFile(m.path("wal/0.wal"), older, 0o600)))
+	m.want(tail, Summary{7, 2, 1})
+	m.must(os.RemoveAll(m.path(logDir)))
+	m.want(tail, Summary{})
+}
+
+func TestRecoverHappensOnceWhereverItCrashes(t *testing.T) {
+	const next, former = logDir + datadir.ScratchSuffix, logDir + datadir.OldSuffix
+	founder := Founder{Cluster: 8, ID: 9}
+	for name, crash := range map[string]func(*member) error{
+		"before the start": func(*member) error { return nil },
+		"in the copy": func(m *member) error {
+			return errors.Join(os.Mkdir(m.path(next), 0o700), os.WriteFile(m.path(next+"/0.wal"), []byte("x"), 0o600))
+		},
+		"between the renames": func(m *member) error {
+			m.must(os.CopyFS(m.path(next), os.DirFS(m.path(logDir))))
+			return os.Rename(m.path(logDir), m.path(former))
+		},
+		"after the renames": func(m *member) error {
+			return errors.Join(Recover(m.dir, founder), os.Mkdir(m.path(former), 0o700))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			m := newMember(t, 2 /* applied */)
+			m.append(1, 3)
+			m.cut("1.wal")
+			m.append(2, 3)
+			m.must(crash(m))
+			m.must(Recover(m.dir, founder))
+			m.want(new(Tail), Summary{9, 3, 4})
+			if left, _ := filepath.Glob(m.path("wal?*")); len(left) > 0 {
+				t.Errorf("got the leftovers %q, want none", left)
+			}
+		})
+	}
+}
+
+func TestRecoverRefusesLogThatEndsBeforeDatabase(t *testing.T) {
+	m := newMember(t, 5 /* applied */)
+	m.append(1, 1)
+	if err := Recover(m.dir, Founder{ID: 9}); err == nil || !strings.Contains(err.Error(), "has applied entry 5") {
+		t.Errorf("got the error %v, want a refusal", err)
+	}
+	m.want(new(Tail), Summary{7, 1, 1})
+}
+
+func FuzzRecords(f *testing.F) {
+	var seed bytes.Buffer
+	for kind := range uint64(kindSnapshot) {
+		_ = (&encoder{out: &seed}).write(kind+1, []byte{8, 1, 16, 2}) // a buffer accepts all writes
+		f.Add(bytes.Clone(seed.Bytes()))
+		seed.Reset()
+	}
+	f.Fuzz(func(t *testing.T, data []byte) {
+		r, err := readRecord(bytes.NewReader(data))
+		if err != nil {
+			return
+		}
+		_ = errors.Join(new(Summary).add(r), (&rewriter{members: map[uint64]bool{}}).observe(r)) // neither may panic
+		var frame bytes.Buffer
+		_ = (&encoder{out: &frame}).write(r.kind, r.data)
+		again, err := (&decoder{in: &frame}).next()
+		if err != nil || again.kind != r.kind || !bytes.Equal(again.data, r.data) || again.size%headerBytes != 0 {
+			t.Errorf("got %+v and the error %v, want %+v", again, err, r)
+		}
+	})
+}
