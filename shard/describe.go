@@ -19,8 +19,6 @@ type Description struct {
 	// empty list stands for AcksMajority alone. Groups with witnesses also need the capability InSync. A Raft
 	// leaves the list empty.
 	Acks []Acks
-	// SelfElecting has no effect. The etcd agent still sets it.
-	SelfElecting bool
 	// SingleLearner is set by a Raft that allows only one learner at a time. Its groups cannot have observers.
 	SingleLearner bool
 	// FailoverAfter is the least default of the policy failover_after, for a database whose failover is costly. Only

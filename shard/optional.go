@@ -104,12 +104,6 @@ type Divergence struct {
 	Reconciled Epoch
 }
 
-// Election is ignored.
-type Election struct {
-	Leader uint64
-	Term   Epoch
-}
-
 // UpstreamStatus is the part of a Status that describes the primary in Mode.Upstream. Cairn reads it, and Held, to
 // decide about a promotion.
 type UpstreamStatus struct {

@@ -200,7 +200,6 @@ type Status struct {
 
 	Usage      Usage          // balancing
 	Divergence Divergence     // asynchronous groups and recoveries
-	Election   Election       // ignored; the etcd agent still sets it
 	Upstream   UpstreamStatus // primaries that Cairn does not manage
 
 	// Accepted is the highest epoch that the copy has accepted. After the loss of all of Cairn's stores, it tells Cairn
