@@ -67,12 +67,12 @@ func (m *Member) reconcile(f Facts) Step {
 	return step
 }
 
-// unwantedMembers returns the members that have no replica, or an outgoing one. It omits the leader, which hands over
-// before the range completes the swap.
+// unwantedMembers returns the members that have no replica, or an outgoing or displaced one. It omits the leader, which
+// hands over before the range completes the swap.
 func unwantedMembers(f Facts) []Progress {
 	return slices.DeleteFunc(slices.Clone(f.Local.Members), func(p Progress) bool {
 		r := desc.ReplicaOfMember(f.Descriptor, p.Member)
-		return p.Member == f.Local.Member || r != nil && !isLeaving(r)
+		return p.Member == f.Local.Member || r != nil && !isLeaving(r) && !f.isDisplaced(r)
 	})
 }
 
@@ -108,7 +108,7 @@ func (s *Status) checkQuorumWithout(member uint64) string {
 func (m *Member) addMissing(f Facts) Step {
 	var missing []*metapb.Replica
 	for _, r := range f.Descriptor.Replicas {
-		if !isLeaving(r) && f.Local.progressOf(desc.MemberID(r)).Member == 0 {
+		if !isLeaving(r) && !f.isDisplaced(r) && f.Local.progressOf(desc.MemberID(r)).Member == 0 {
 			missing = append(missing, r)
 		}
 	}
@@ -164,6 +164,15 @@ func changeOf(f Facts, a Action, r *metapb.Replica) Step {
 
 func (f *Facts) isDown(r *metapb.Replica) bool {
 	return slices.Contains(f.Down, base.ReplicaID(r.ReplicaId))
+}
+
+// isDisplaced reports whether a new node has taken over the endpoint of a replica's node. The range keeps the former
+// replica until the new one has caught up. But its member must go first, because two members cannot share an address.
+func (f *Facts) isDisplaced(r *metapb.Replica) bool {
+	endpoint := f.peer(r).Endpoint
+	return endpoint != "" && f.isDown(r) && slices.ContainsFunc(f.Descriptor.Replicas, func(o *metapb.Replica) bool {
+		return o.ReplicaId > r.ReplicaId && f.peer(o).Endpoint == endpoint
+	})
 }
 
 func isLeaving(r *metapb.Replica) bool { return r.Role == metapb.ReplicaRole_REPLICA_ROLE_OUTGOING }

@@ -28,7 +28,8 @@ func Retire(f Facts, r Retirement) Step {
 	if !f.Serves() || !f.HasLease || f.Local.progressOf(f.Local.Member).Member == 0 {
 		return Step{Reason: "the shard has no leader"}
 	}
-	isListed := desc.ReplicaOfMember(f.Descriptor, r.Member) != nil
+	replica := desc.ReplicaOfMember(f.Descriptor, r.Member)
+	isListed := replica != nil && !f.isDisplaced(replica)
 	switch {
 	case f.Descriptor.Shard.Paused:
 		return Step{Reason: desc.ShardPaused}

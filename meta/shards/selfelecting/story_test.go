@@ -1,6 +1,7 @@
 package selfelecting_test
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strconv"
@@ -26,8 +27,8 @@ import (
 //	                                  leader, the shard runs in term 2, and all members have caught up
 //	elect member=N term=N             the local member learns of a leader; member 0 is none
 //	progress member=N [behind]        a follower catches up, or falls behind
-//	add node=N | swap in=N out=N | leave-joint | remove id=N | recover survivor=N | renew member=N
-//	                                  the range changes
+//	add node=N [at=N] | swap in=N out=N | leave-joint | remove id=N | recover survivor=N | renew member=N
+//	                                  the range changes; a new node may have the endpoint of another
 //	lose [damaged] | restore | crash-in-start | storage [error]
 //	                                  something happens to the local storage
 //	retire member=N [lost]            another node asks the leader
@@ -74,7 +75,8 @@ func (s *story) do(t *testing.T, cmd *datadriven.TestData) {
 		s.progressOf(number("member")).CaughtUp = !cmd.HasArg("behind")
 	case "add":
 		change(desc.AddLearner(f.Descriptor, base.NodeID(number("node"))))
-		f.Endpoints[base.ReplicaID(f.Descriptor.NextReplicaId-1)] = fmt.Sprint("db", number("node"))
+		endpoint := fmt.Sprint("db", cmp.Or(number("at"), number("node")))
+		f.Endpoints[base.ReplicaID(f.Descriptor.NextReplicaId-1)] = endpoint
 	case "swap":
 		change(desc.BeginSwap(f.Descriptor, replica("in"), replica("out")))
 	case "leave-joint":
