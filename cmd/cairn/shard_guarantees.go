@@ -7,7 +7,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// guaranteesView is the output for the guarantees that are in force for a shard.
+// guaranteesView is the output for the guarantees that are in force for a shard. Cairn cannot verify how a database
+// fences, syncs or commits, so the table words those guarantees as declarations.
 type guaranteesView struct {
 	Replication string `json:"replication"`
 	Volatile    bool   `json:"volatile"` // some voter does not sync a write before it acknowledges it
@@ -62,25 +63,25 @@ func (p printer) guaranteeRows(v *guaranteesView) [][]string {
 func describeFencing(level metapb.ShardFencing) (name, meaning string) {
 	switch level {
 	case metapb.ShardFencing_SHARD_FENCING_WATCHDOG:
-		return "watchdog", "A former leader can continue to serve while its agent is stopped."
+		return "watchdog", "The agent declares that a former leader can continue to serve while the agent is stopped."
 	case metapb.ShardFencing_SHARD_FENCING_MODULE:
-		return "module", "A former leader stops serving, even if its agent is stopped."
+		return "module", "The agent declares that a former leader stops serving, even if the agent is stopped."
 	case metapb.ShardFencing_SHARD_FENCING_BUILT_IN:
-		return "built-in", "The database fences its own leaders."
+		return "built-in", "The database declares that it fences its own leaders."
 	}
-	return "", "No copy reports how it is fenced."
+	return "", "No copy declares how it is fenced."
 }
 
 func (v *guaranteesView) describeAcknowledgement() string {
 	switch {
 	case v.Volatile:
-		return "The leader has the write in memory. A failover or a crash may lose it."
+		return "The database declares that the write is only in memory. A failover or a crash may lose it."
 	case v.mode == desc.ModeAsync:
 		return "The leader has the write. A failover may lose it."
 	case v.mode == desc.ModeInSync:
 		return "All copies of the in-sync set have the write, so a failover keeps it."
 	case v.mode == desc.ModeSelfElecting:
-		return "The consensus protocol of the database has committed the write."
+		return "The database declares that its own Raft has committed the write."
 	}
 	return "A majority of the copies has the write, so a failover keeps it."
 }

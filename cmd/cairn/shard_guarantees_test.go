@@ -2,6 +2,7 @@ package main
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -25,5 +26,19 @@ func TestGuaranteesAreThoseOfTheWeakestVoter(t *testing.T) {
 	add(voter, desc.Witness, nil)
 	if v := toGuaranteesView(st); v.Fencing != "module" || !v.Volatile || !slices.Equal(v.Unreported, []uint64{3}) {
 		t.Errorf("got %+v, want a volatile shard with the level module, and no report of node 3", v)
+	}
+}
+
+func TestReportedGuaranteesAreWordedAsDeclarations(t *testing.T) {
+	for _, v := range []*guaranteesView{
+		{level: metapb.ShardFencing_SHARD_FENCING_WATCHDOG, mode: desc.ModeAsync, Volatile: true},
+		{level: metapb.ShardFencing_SHARD_FENCING_MODULE, mode: desc.ModeAsync, Volatile: true},
+		{level: metapb.ShardFencing_SHARD_FENCING_BUILT_IN, mode: desc.ModeSelfElecting},
+	} {
+		for _, row := range (printer{}).guaranteeRows(v)[2:] {
+			if !strings.Contains(row[2], " declares that ") {
+				t.Errorf("got the row %q, want a declaration of the database or its agent", row)
+			}
+		}
 	}
 }

@@ -90,6 +90,7 @@ standbys, a standby that has caught up is streaming, and the position is a TIMEL
 for all.
 
 The table of guarantees has the weakest level of fencing among the voters, and what an acknowledged write means.
+Cairn does not verify what the database or its agent declares there.
 
 If the storage has a repository, the command also prints the last backup and the times that can be restored. In a
 partitioned group, it prints the split or merge that created the shard, and whether another one is due.`,
