@@ -174,6 +174,8 @@
 //		})
 //	}
 //
+// For a [Raft], call shardtest.RunRaft instead.
+//
 // # Optional interfaces
 //
 //   - A [Describer] declares its name, and the groups that it can run.

@@ -30,17 +30,28 @@ type Agent interface {
 
 // RunAgent is like Run, but makes Cairn's calls through the agent protocol. open starts a node that serves the protocol
 // on a Unix socket, and may return before the socket exists. If the node is a separate process, forward the connections
-// from l to it, or use RunAgentAt. The agent's features select the optional checks.
+// from l to it, or use RunAgentAt. The agent's features select the optional checks. An agent with the feature "raft"
+// gets the checks of RunRaft instead.
 func RunAgent(t *testing.T, open func(dir, socket string, l net.Listener) (Agent, error)) {
-	Run(t, throughAgent(open))
+	runAgent(t, true /* metered */, open)
 }
 
 // RunAgentAt is like RunAgent, for a database that listens at an address itself. It skips the same checks as RunAt.
 func RunAgentAt(t *testing.T, open func(dir, socket, address string) (Agent, error)) {
-	run(t, false /* metered */, throughAgent(func(dir, socket string, l net.Listener) (Agent, error) {
+	runAgent(t, false /* metered */, func(dir, socket string, l net.Listener) (Agent, error) {
 		return open(dir, socket, release(l))
-	}))
+	})
 }
+
+func runAgent(t *testing.T, metered bool, open openAgent) {
+	if hasRaft(t, open) {
+		RunRaft(t, raftThroughAgent(open))
+		return
+	}
+	run(t, metered, throughAgent(open))
+}
+
+type openAgent = func(dir, socket string, l net.Listener) (Agent, error)
 
 // remote is a Database that takes the node's side of the agent protocol.
 type remote struct {
@@ -50,9 +61,10 @@ type remote struct {
 	rpc       agentpb.AgentClient
 	attached  *agentpb.AttachResponse
 
-	mu     sync.Mutex
-	copies map[shard.ID]shard.Copy // the arguments of the latest calls
-	lends  uint64
+	mu        sync.Mutex
+	copies    map[shard.ID]shard.Copy // the arguments of the latest calls
+	notifiers map[shard.ID]func()     // their functions Notify
+	lends     uint64
 }
 
 // splittingRemote is a remote whose agent has the feature "split".
@@ -60,20 +72,11 @@ type splittingRemote struct{ *remote }
 
 const session = 1
 
-func throughAgent(open func(string, string, net.Listener) (Agent, error)) func(string, net.Listener) (Database, error) {
-	return func(dir string, l net.Listener) (_ Database, err error) {
-		r := &remote{copies: map[shard.ID]shard.Copy{}}
-		r.socketDir, err = os.MkdirTemp("", "")
-		if err != nil { // dir may be too long for a socket
-			return nil, err
-		}
-		socket := filepath.Join(r.socketDir, "socket")
-		r.agent, err = open(dir, socket, l)
+func throughAgent(open openAgent) func(string, net.Listener) (Database, error) {
+	return func(dir string, l net.Listener) (Database, error) {
+		r, err := openRemote(open, dir, l)
 		if err != nil {
-			return nil, errors.Join(err, os.RemoveAll(r.socketDir))
-		}
-		if err := r.attach(socket); err != nil {
-			return nil, errors.Join(fmt.Errorf("attach to the agent: %w", err), r.Close())
+			return nil, err
 		}
 		if slices.Contains(r.attached.Features, agentwire.FeatureSplit) {
 			return splittingRemote{r}, nil
@@ -82,9 +85,28 @@ func throughAgent(open func(string, string, net.Listener) (Agent, error)) func(s
 	}
 }
 
+// openRemote starts a node, and attaches to its agent.
+func openRemote(open openAgent, dir string, l net.Listener) (_ *remote, err error) {
+	r := &remote{copies: map[shard.ID]shard.Copy{}, notifiers: map[shard.ID]func(){}}
+	r.socketDir, err = os.MkdirTemp("", "")
+	if err != nil { // dir may be too long for a socket
+		return nil, err
+	}
+	socket := filepath.Join(r.socketDir, "socket")
+	r.agent, err = open(dir, socket, l)
+	if err != nil {
+		return nil, errors.Join(err, os.RemoveAll(r.socketDir))
+	}
+	if err := r.attach(socket); err != nil {
+		return nil, errors.Join(fmt.Errorf("attach to the agent: %w", err), r.Close())
+	}
+	return r, nil
+}
+
 func (r *remote) attach(socket string) (err error) {
 	retry := backoff.Config{BaseDelay: pollInterval, Multiplier: 1, MaxDelay: pollInterval}
 	r.conn, err = dial.Direct("unix:"+socket,
+		grpc.WithUnaryInterceptor(callInSession),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: checkTimeout}))
 	if err != nil {
 		return err
@@ -100,7 +122,7 @@ func (r *remote) attach(socket string) (err error) {
 		Features: []string{
 			agentwire.FeatureDescribe,
 			agentwire.FeatureInSync, agentwire.FeatureSplit, agentwire.FeatureStamp, agentwire.FeatureKeep,
-			agentwire.FeatureSalvage,
+			agentwire.FeatureSalvage, agentwire.FeatureRaft,
 		},
 	}, grpc.WaitForReady(true))
 	if err != nil {
@@ -119,13 +141,13 @@ func (r *remote) AdvanceStamps(ctx context.Context) (map[shard.ID]shard.Stamp, e
 	if !slices.Contains(r.attached.Features, agentwire.FeatureStamp) {
 		return nil, errors.ErrUnsupported
 	}
-	resp, err := r.rpc.AdvanceStamps(inSession(ctx), &agentpb.AdvanceStampsRequest{})
+	resp, err := r.rpc.AdvanceStamps(ctx, &agentpb.AdvanceStampsRequest{})
 	return agentwire.DecodeStamps(resp), err
 }
 
 // SetAside implements shard.Keeper.
 func (r *remote) SetAside(ctx context.Context, id shard.ID, note []byte) error {
-	_, err := r.rpc.SetAside(inSession(ctx), &agentpb.SetAsideRequest{Shard: uint32(id), Note: note})
+	_, err := r.rpc.SetAside(ctx, &agentpb.SetAsideRequest{Shard: uint32(id), Note: note})
 	return err
 }
 
@@ -134,19 +156,19 @@ func (r *remote) ListKept(ctx context.Context) ([]shard.Kept, error) {
 	if !slices.Contains(r.attached.Features, agentwire.FeatureKeep) {
 		return nil, errors.ErrUnsupported
 	}
-	resp, err := r.rpc.ListKept(inSession(ctx), &agentpb.ListKeptRequest{})
+	resp, err := r.rpc.ListKept(ctx, &agentpb.ListKeptRequest{})
 	return agentwire.ConvertAll(resp.GetKept(), agentwire.DecodeKept), err
 }
 
 // DeleteKept implements shard.Keeper.
 func (r *remote) DeleteKept(ctx context.Context, name string) error {
-	_, err := r.rpc.DeleteKept(inSession(ctx), &agentpb.DeleteKeptRequest{Name: name})
+	_, err := r.rpc.DeleteKept(ctx, &agentpb.DeleteKeptRequest{Name: name})
 	return err
 }
 
 // Salvage implements shard.Salvager, if canSalvage returns true.
 func (r *remote) Salvage(ctx context.Context, to shard.Part, from []shard.KeptSpan) error {
-	_, err := r.rpc.Salvage(inSession(ctx), agentwire.EncodeSalvage(to, from))
+	_, err := r.rpc.Salvage(ctx, agentwire.EncodeSalvage(to, from))
 	return err
 }
 
@@ -158,13 +180,20 @@ func inSession(ctx context.Context) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, agentwire.SessionHeader, fmt.Sprint(session))
 }
 
+func callInSession(
+	ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
+	options ...grpc.CallOption,
+) error {
+	return invoke(inSession(ctx), method, req, resp, conn, options...)
+}
+
 // notify passes the agent's notifications on, until the connection is closed.
 func (r *remote) notify(watch agentpb.Agent_WatchClient) {
 	for resp, err := watch.Recv(); err == nil; resp, err = watch.Recv() {
 		r.mu.Lock()
 		for _, id := range resp.Shards {
-			if c, ok := r.copies[shard.ID(id)]; ok {
-				c.Notify()
+			if notify := r.notifiers[shard.ID(id)]; notify != nil {
+				notify()
 			}
 		}
 		r.mu.Unlock()
@@ -187,7 +216,7 @@ func (r *remote) lend(id shard.ID) error {
 	ctx, cancel := context.WithTimeout(context.Background(), checkTimeout)
 	defer cancel()
 	r.lends++
-	_, err := r.rpc.Lend(inSession(ctx), &agentpb.LendRequest{
+	_, err := r.rpc.Lend(ctx, &agentpb.LendRequest{
 		Number:  r.lends,
 		Until:   r.attached.Now + uint64(checkTimeout),
 		Changes: []*agentpb.Right{right},
@@ -200,7 +229,7 @@ func (r *remote) assign(c shard.Copy) *agentpb.Copy {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if c.Epoch >= r.copies[c.ID].Epoch {
-		r.copies[c.ID] = c
+		r.copies[c.ID], r.notifiers[c.ID] = c, c.Notify
 	}
 	return agentwire.EncodeCopy(c)
 }
@@ -241,62 +270,62 @@ func (r *remote) Supports(c shard.Capability) bool {
 
 // Fence implements shard.Storage.
 func (r *remote) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
-	resp, err := r.rpc.Fence(inSession(ctx), &agentpb.FenceRequest{Shard: uint32(id), Epoch: uint64(e)})
+	resp, err := r.rpc.Fence(ctx, &agentpb.FenceRequest{Shard: uint32(id), Epoch: uint64(e)})
 	return agentwire.DecodeHeld(resp.GetHeld()), err
 }
 
 // Follow implements shard.Storage.
 func (r *remote) Follow(ctx context.Context, c shard.Copy) error {
-	_, err := r.rpc.Follow(inSession(ctx), &agentpb.FollowRequest{Copy: r.assign(c)})
+	_, err := r.rpc.Follow(ctx, &agentpb.FollowRequest{Copy: r.assign(c)})
 	return err
 }
 
 // Lead implements shard.Storage.
 func (r *remote) Lead(ctx context.Context, c shard.Copy) error {
-	_, err := r.rpc.Lead(inSession(ctx), &agentpb.LeadRequest{Copy: r.assign(c)})
+	_, err := r.rpc.Lead(ctx, &agentpb.LeadRequest{Copy: r.assign(c)})
 	return err
 }
 
 // Confirm implements shard.Storage.
 func (r *remote) Confirm(ctx context.Context, c shard.Copy) error {
-	_, err := r.rpc.Confirm(inSession(ctx), &agentpb.ConfirmRequest{Copy: r.assign(c)})
+	_, err := r.rpc.Confirm(ctx, &agentpb.ConfirmRequest{Copy: r.assign(c)})
 	return err
 }
 
 // Yield implements shard.Storage.
 func (r *remote) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
 	req := &agentpb.YieldRequest{Shard: uint32(id), Epoch: uint64(e), To: agentwire.EncodeMember(to)}
-	resp, err := r.rpc.Yield(inSession(ctx), req)
+	resp, err := r.rpc.Yield(ctx, req)
 	return agentwire.DecodePosition(resp.GetPosition()), err
 }
 
 // Drop implements shard.Storage.
 func (r *remote) Drop(ctx context.Context, id shard.ID) error {
-	_, err := r.rpc.Drop(inSession(ctx), &agentpb.DropRequest{Shard: uint32(id)})
+	_, err := r.rpc.Drop(ctx, &agentpb.DropRequest{Shard: uint32(id)})
 	return err
 }
 
 // Status implements shard.Storage.
 func (r *remote) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
 	shards := agentwire.ConvertAll(ids, func(id shard.ID) uint32 { return uint32(id) })
-	resp, err := r.rpc.Status(inSession(ctx), &agentpb.StatusRequest{Shards: shards})
+	resp, err := r.rpc.Status(ctx, &agentpb.StatusRequest{Shards: shards})
 	return agentwire.ConvertAll(resp.GetCopies(), agentwire.DecodeStatus), err
 }
 
 // SplitKey implements shard.Splitter.
 func (r splittingRemote) SplitKey(ctx context.Context, id shard.ID, byLoad bool) ([]byte, error) {
-	resp, err := r.rpc.SplitKey(inSession(ctx), &agentpb.SplitKeyRequest{Shard: uint32(id), ByLoad: byLoad})
+	resp, err := r.rpc.SplitKey(ctx, &agentpb.SplitKeyRequest{Shard: uint32(id), ByLoad: byLoad})
 	return resp.GetKey(), err
 }
 
 // PrepareCut implements shard.Splitter.
 func (r splittingRemote) PrepareCut(ctx context.Context, c shard.Cut) error {
-	_, err := r.rpc.PrepareCut(inSession(ctx), &agentpb.PrepareCutRequest{Cut: agentwire.EncodeCut(c)})
+	_, err := r.rpc.PrepareCut(ctx, &agentpb.PrepareCutRequest{Cut: agentwire.EncodeCut(c)})
 	return err
 }
 
 // Cut implements shard.Splitter.
 func (r splittingRemote) Cut(ctx context.Context, c shard.Cut) error {
-	_, err := r.rpc.Cut(inSession(ctx), &agentpb.CutRequest{Cut: agentwire.EncodeCut(c)})
+	_, err := r.rpc.Cut(ctx, &agentpb.CutRequest{Cut: agentwire.EncodeCut(c)})
 	return err
 }

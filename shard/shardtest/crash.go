@@ -1,6 +1,7 @@
 package shardtest
 
 import (
+	"context"
 	"errors"
 	"io/fs"
 	"maps"
@@ -31,17 +32,26 @@ func (g *group) recordImages(n *node, cut func() error) (images []image) {
 	return append(images, g.takeImage(n))
 }
 
-// takeImage reads the directory until two successive passes agree. The files then had this content at the same moment.
 func (g *group) takeImage(n *node) image {
 	g.Helper()
+	files, err := readStableImage(g.ctx, n.dir)
+	g.must("read the directory", n, err)
+	return files
+}
+
+// readStableImage reads a directory until two successive passes agree. The files then had this content at the same
+// moment.
+func readStableImage(ctx context.Context, dir string) (image, error) {
 	for previous := image(nil); ; {
-		current, err := readImage(n.dir)
+		current, err := readImage(dir)
 		if errors.Is(err, fs.ErrNotExist) { // a file was removed during the pass
 			current, err = nil, nil
 		}
-		g.must("read the directory", n, errors.Join(err, g.ctx.Err()))
+		if err := errors.Join(err, ctx.Err()); err != nil {
+			return nil, err
+		}
 		if current != nil && maps.Equal(current, previous) {
-			return current
+			return current, nil
 		}
 		previous = current
 	}
@@ -70,10 +80,16 @@ func readImage(dir string) (image, error) {
 func (g *group) restartFrom(n *node, files image) {
 	g.Helper()
 	g.stop(n)
-	err := os.RemoveAll(n.dir)
-	err = errors.Join(err, os.Mkdir(n.dir, 0o700))
+	g.must("restore the directory", n, files.restore(n.dir))
+	g.restart(n)
+}
+
+// restore replaces the content of a directory by the image.
+func (files image) restore(dir string) error {
+	err := os.RemoveAll(dir)
+	err = errors.Join(err, os.Mkdir(dir, 0o700))
 	for _, name := range slices.Sorted(maps.Keys(files)) {
-		switch f, path := files[name], filepath.Join(n.dir, name); {
+		switch f, path := files[name], filepath.Join(dir, name); {
 		case f.mode.IsDir():
 			err = errors.Join(err, os.MkdirAll(path, 0o700))
 		case f.mode.IsRegular():
@@ -82,6 +98,5 @@ func (g *group) restartFrom(n *node, files image) {
 			err = errors.Join(err, os.Symlink(f.content, path))
 		}
 	}
-	g.must("restore the directory", n, err)
-	g.restart(n)
+	return err
 }

@@ -2,6 +2,7 @@ package shardtest
 
 import (
 	"bytes"
+	"context"
 	"errors"
 
 	"github.com/cairndb/cairn/shard"
@@ -19,13 +20,20 @@ var (
 func (n *node) keeper() shard.Keeper { return n.Database.(shard.Keeper) }
 
 // canKeep reports whether a node is a shard.Keeper.
-func (g *group) canKeep(n *node) bool {
-	k, ok := n.Database.(shard.Keeper)
+func (g *group) canKeep(n *node) bool { return isKeeper(g.ctx, n.Database) }
+
+func isKeeper(ctx context.Context, database any) bool {
+	k, ok := database.(shard.Keeper)
 	if !ok {
 		return false
 	}
-	_, err := k.ListKept(g.ctx)
+	_, err := k.ListKept(ctx)
 	return !errors.Is(err, errors.ErrUnsupported)
+}
+
+// isComplete reports whether an entry of ListKept belongs to a shard, and has all that an operator needs.
+func isComplete(k shard.Kept, id shard.ID) bool {
+	return k.Shard == id && k.Bytes != 0 && k.Location != "" && !k.Since.IsZero()
 }
 
 // wantKept returns what a node has set aside, and checks the number of those entries.
@@ -56,7 +64,7 @@ func setAsideKeepsDataAndEpoch(g *group) {
 	g.must("Drop", g.b, g.b.Drop(g.ctx, g.id))
 	g.must("DeleteKept of an unknown name", g.b, g.b.keeper().DeleteKept(g.ctx, ".."))
 	kept := g.wantKept(g.b, 1, "after SetAside and Drop")[0]
-	if kept.Shard != g.id || kept.Bytes == 0 || kept.Location == "" || kept.Since.IsZero() {
+	if !isComplete(kept, g.id) {
 		g.Fatalf("ListKept: got %+v, want the shard %d, a size, a location and a time", kept, g.id)
 	}
 	g.must("DeleteKept", g.b, g.b.keeper().DeleteKept(g.ctx, kept.Name))

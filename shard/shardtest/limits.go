@@ -11,6 +11,20 @@ const (
 	// pollInterval is the time between two calls of Status.
 	pollInterval = 5 * time.Millisecond
 
+	// raftPatience limits each wait for a shard.Raft. It is many times what an election takes on a loaded machine.
+	raftPatience = 30 * time.Second
+	// raftCallTimeout is the time after which Cairn cancels a call of a shard.Raft, and repeats it.
+	raftCallTimeout = 10 * time.Second
+	// quietWait is how long a check watches a member that must not change. It covers several heartbeats. Like
+	// refusalWait, it never fails a correct database.
+	quietWait = time.Second
+	// concurrentRaftChecks hides most of the waits for elections, but leaves a small machine time for heartbeats.
+	concurrentRaftChecks = 8
+	// maxTerm is the highest term that fits into an epoch.
+	maxTerm = 1<<40 - 1
+	// writerCount is the number of concurrent writers that keep a follower from reaching the end of the log.
+	writerCount = 4
+
 	// keyCount is the number of keys in a partitioned group. It is small, because each write waits for the disk.
 	keyCount = 64
 	// smallValueBytes is the size of a value if only its identity matters.

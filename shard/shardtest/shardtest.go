@@ -1,4 +1,4 @@
-// Package shardtest checks that a database keeps the contract of shard.Storage.
+// Package shardtest checks that a database keeps the contract of shard.Storage or shard.Raft.
 //
 //	func TestStorage(t *testing.T) {
 //		shardtest.Run(t, func(dir string, l net.Listener) (shardtest.Database, error) { return mydb.Open(dir, l) })
@@ -8,14 +8,34 @@
 // are rare in production, such as a failover with unacknowledged writes, or a lost disk. The instances replicate with
 // each other over the loopback interface.
 //
-// It covers groups in which Cairn elects the leader and a majority or the leader alone acknowledges writes. A
-// [shard.Describer] gets only the checks for the acknowledgements that it declares. If the database declares the
-// capability [shard.InSync], it also covers groups with witnesses. If it implements [shard.Splitter], it covers splits
-// and merges, with values of up to 512 KiB. If it implements [shard.Stamper], it covers copies that return from a
-// backup. It also covers [shard.Keeper] and [shard.Salvager]. It cannot find a missing sync, or a race inside the
-// database. Later versions may add checks.
+// It cannot find a missing sync, or a race inside the database. Later versions may add checks.
 //
-// [RunAgent] makes the same checks through the agent protocol, for a database in any language.
+// # A database whose leaders Cairn elects
+//
+// [Run] covers groups in which a majority or the leader alone acknowledges writes. A [shard.Describer] gets only the
+// checks for the acknowledgements that it declares. If the database declares the capability [shard.InSync], Run also
+// covers groups with witnesses. If it implements [shard.Splitter], it covers splits and merges, with values of up to
+// 512 KiB. If it implements [shard.Stamper], it covers copies that return from a backup. It also covers [shard.Keeper]
+// and [shard.Salvager].
+//
+// # A database with its own Raft
+//
+// [RunRaft] takes a [shard.Raft] through bootstraps, moves, restarts, new addresses and recoveries. It makes changes
+// that must not succeed, and lets the members of a former cluster return. It also covers [shard.Keeper]. A failure
+// names what happened, the rule that was broken, and the status of each member.
+//
+//	func TestRaft(t *testing.T) {
+//		shardtest.RunRaft(t, func(dir string, l net.Listener) (shardtest.RaftDatabase, error) {
+//			return mydb.Open(dir, l)
+//		})
+//	}
+//
+// The checks tolerate an election at any time, and wait up to 30 seconds for each step. They do not damage a member's
+// files, so they cover neither RaftStatus.Lost nor the conditions.
+//
+// # A database in another language
+//
+// [RunAgent] makes the checks of Run or RunRaft through the agent protocol.
 package shardtest
 
 import (
