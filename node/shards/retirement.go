@@ -62,6 +62,9 @@ func (re *retirement) dispose(ctx context.Context) (kept bool, _ error) {
 	if keeperErr != nil && !errors.Is(keeperErr, errNoKeeper) {
 		return false, keeperErr
 	}
+	c.mu.Lock()
+	c.started = false // the member is about to stop, which is no failure
+	c.mu.Unlock()
 	disposal, reason := selfelecting.Dispose(d, statusFacts(st), re.claim.stored().MemberId, keeperErr == nil)
 	switch disposal {
 	case selfelecting.Leave:
