@@ -113,7 +113,9 @@ func PromiseSummary(p *clusterpb.Promise) string {
 		}
 		return fmt.Sprintf("%s: %s, %s; %s", p.Keyspace, parts[0], copies, survival("survives", p.Survives))
 	}
-	if p.Unknown.GetCount() < p.Shards {
+	// Only a leader reports which copies are behind. So a full count proves nothing while a shard is unavailable.
+	isCountDoubtful := p.Unavailable.GetCount() > 0 && p.CopiesWorking >= p.CopiesWanted
+	if p.Unknown.GetCount() < p.Shards && !isCountDoubtful {
 		copies := fmt.Sprintf("%d of %s working", p.CopiesWorking, plural(p.CopiesWanted, copyOf(p)))
 		if p.Shards > 1 && p.CopiesWorking < p.CopiesWanted {
 			copies += " at worst"
