@@ -16,7 +16,20 @@
 // Kill stops a node without notifying clients or other nodes. Data that was written but not synced survives, as after a
 // crash of the process, but not of the machine. A test cannot pause a single node.
 //
-// To check a shard.Storage, use package shard/shardtest.
+// # With your database
+//
+// Config.Open gives each node a database, which starts and stops together with that node:
+//
+//	cluster := cairntest.StartConfig(t, cairntest.Config{Nodes: 3, Group: "orders", Open: open})
+//	routes := cluster.CreateGroup(client.ShardGroupOptions{Shards: 8})
+//	… // write through routes
+//	cluster.Add("")
+//	cluster.Decommission(0)
+//	cluster.Kill(cluster.ShardLeader(routes.Find("my/key").ID))
+//	… // read through routes
+//
+// The tests of examples/raftkv are a complete example. To check a storage against its contract first, use package
+// shard/shardtest.
 package cairntest
 
 import (
@@ -64,6 +77,12 @@ type Config struct {
 	Secure bool
 	// Log is the minimum level of the nodes' logs. Default: slog.LevelInfo.
 	Log slog.Leveler
+	// Localities has the locality of each node, such as "zone=a". Default: none.
+	Localities []string
+	// Open opens a node's database before each start of that node. Group is the name of the shard group that the
+	// database stores. Set both or neither.
+	Open  func(Machine) (Database, error)
+	Group string
 }
 
 // EnsureDefaults sets fields that are empty.
@@ -78,6 +97,12 @@ func (c *Config) Validate() error {
 	if c.Nodes < 1 || c.Nodes > maxNodes {
 		return fmt.Errorf("cairntest: invalid number of nodes %d (valid: 1 to %d)", c.Nodes, maxNodes)
 	}
+	if len(c.Localities) > 0 && len(c.Localities) != c.Nodes {
+		return fmt.Errorf("cairntest: %d localities for %d nodes", len(c.Localities), c.Nodes)
+	}
+	if (c.Open == nil) != (c.Group == "") {
+		return errors.New("cairntest: set both Config.Open and Config.Group, or neither")
+	}
 	return nil
 }
 
@@ -85,6 +110,8 @@ func (c *Config) Validate() error {
 // errors. Like testing.TB.FailNow, they must be called from the test's goroutine.
 type Cluster struct {
 	t     testing.TB
+	cfg   Config
+	dir   string
 	nodes []*member
 
 	once   sync.Once
@@ -104,12 +131,11 @@ func StartConfig(t testing.TB, cfg Config) *Cluster {
 	if err := cfg.Validate(); err != nil {
 		t.Fatal(err)
 	}
-	c := &Cluster{t: t}
 	// Cleanups run in reverse order. Create the directory first, so that it is removed after the nodes have stopped.
-	dir := t.TempDir()
+	c := &Cluster{t: t, cfg: cfg, dir: t.TempDir()}
 	// Register the cleanup before any node starts, so that it also runs if a start fails.
 	t.Cleanup(c.stopAll)
-	c.configure(&cfg, dir)
+	c.configure()
 	for _, m := range c.nodes {
 		if err := m.start(); err != nil {
 			t.Fatal(err)
@@ -131,34 +157,52 @@ func StartConfig(t testing.TB, cfg Config) *Cluster {
 }
 
 // configure opens the listeners of all nodes before it configures any of them, because each node needs all addresses.
-func (c *Cluster) configure(cfg *Config, dir string) {
+func (c *Cluster) configure() {
 	c.t.Helper()
-	var addrs []string
 	var security authn.Options
-	if cfg.Secure {
+	if c.cfg.Secure {
 		security.Token = pki.NewToken().Text()
 	}
-	for i := range cfg.Nodes {
-		l, err := net.Listen("tcp", freeport.Address(c.t))
-		if err != nil {
-			c.t.Fatalf("cairntest: listen for node %d: %v", i, err)
-		}
-		m := &member{index: i, listener: l, addr: l.Addr().String(), log: &tail{limit: logBytes}}
-		c.nodes = append(c.nodes, m)
-		addrs = append(addrs, m.addr)
+	localities := make([]string, c.cfg.Nodes)
+	copy(localities, c.cfg.Localities)
+	for _, locality := range localities {
+		c.newMember(locality)
 	}
 	for _, m := range c.nodes {
-		m.cfg = node.Config{
-			Name:        fmt.Sprint("db", m.index+1),
-			Version:     base.Release,
-			Logger:      slog.New(slog.NewTextHandler(m.log, &slog.HandlerOptions{Level: cfg.Log})),
-			StopTimeout: stepTimeout,
-			Security:    security,
-		}
-		m.cfg.StoreDir = fmt.Sprintf("%s/node%d", dir, m.index)
-		m.cfg.Listen, m.cfg.Advertise = m.addr, m.addr
-		m.cfg.Join, m.cfg.BootstrapExpect = addrs, cfg.Nodes
+		m.cfg.Join, m.cfg.BootstrapExpect = c.Endpoints(), c.cfg.Nodes
+		m.cfg.Security = security
 	}
+}
+
+// newMember adds a node that has not started, and does not know the others yet.
+func (c *Cluster) newMember(locality string) *member {
+	c.t.Helper()
+	i := len(c.nodes)
+	tiers, err := node.ParseLocality(locality)
+	c.failOnError("configure", i, err)
+	l, err := net.Listen("tcp", freeport.Address(c.t))
+	c.failOnError("listen for", i, err)
+	m := &member{index: i, listener: l, addr: l.Addr().String(), log: &tail{limit: logBytes}}
+	m.cfg = node.Config{
+		Name:        fmt.Sprint("db", i+1),
+		StoreDir:    fmt.Sprintf("%s/node%d", c.dir, i),
+		Listen:      m.addr,
+		Advertise:   m.addr,
+		Locality:    tiers,
+		Version:     base.Release,
+		Logger:      slog.New(slog.NewTextHandler(m.log, &slog.HandlerOptions{Level: c.cfg.Log})),
+		StopTimeout: stepTimeout,
+	}
+	c.nodes = append(c.nodes, m)
+	if c.cfg.Open != nil {
+		m.storage = &storage{
+			group:    c.cfg.Group,
+			endpoint: freeport.Address(c.t),
+			open:     c.cfg.Open,
+			machine:  Machine{Index: i, Dir: c.DataDir(i), Log: m.log},
+		}
+	}
+	return m
 }
 
 // stopAll stops all nodes, and prints the end of their logs if the test has failed.
@@ -213,7 +257,8 @@ func (c *Cluster) EtcdConfig() clientv3.Config {
 		DialOptions: []grpc.DialOption{grpc.WithTransportCredentials(c.credentials())}}
 }
 
-// Kill stops node i (from 0) abruptly. For other nodes and clients, it looks like a killed process.
+// Kill stops node i (from 0) abruptly. For other nodes and clients, it looks like a killed process. The node's database
+// is closed afterwards, so it does not have to recover from a crash.
 func (c *Cluster) Kill(i int) {
 	c.t.Helper()
 	c.failOnError("kill", i, c.nodes[i].stop(false /* graceful */))
@@ -225,7 +270,7 @@ func (c *Cluster) Stop(i int) {
 	c.failOnError("stop", i, c.nodes[i].stop(true /* graceful */))
 }
 
-// Restart restarts node i with its store and address, and returns when it serves requests.
+// Restart restarts node i and its database with their data and addresses, and returns when the node serves requests.
 func (c *Cluster) Restart(i int) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), stepTimeout)

@@ -10,6 +10,8 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"github.com/cairndb/cairn/node"
+	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/shards"
 )
 
 // member is one node of a cluster, with its configuration.
@@ -19,10 +21,12 @@ type member struct {
 	cfg   node.Config
 	log   *tail
 
+	storage  *storage     // nil without Config.Open
 	listener net.Listener // nil once a node has taken ownership of it
 	node     *node.Node   // nil while stopped
 
 	credentials credentials.TransportCredentials // from the node's latest start
+	isLeaving   bool                             // Decommission was called
 }
 
 // start starts the node, without waiting until it is ready.
@@ -36,6 +40,13 @@ func (m *member) start() error {
 	}
 	cfg := m.cfg
 	cfg.Listener = m.listener
+	if m.storage != nil {
+		group, err := m.storage.start()
+		if err != nil {
+			return fmt.Errorf("open the database: %w", err)
+		}
+		cfg.Shards = []shards.Group{group}
+	}
 	n, err := node.New(cfg)
 	if err != nil {
 		return err
@@ -60,14 +71,14 @@ func (m *member) awaitReady(ctx context.Context) error {
 	}
 }
 
-// stop stops the node if it runs. If graceful is set, the node transfers its leaderships and completes pending
-// requests. stop also returns a fatal error that the node reported earlier.
+// stop stops the node and its database if they run. If graceful is set, the node transfers its leaderships and
+// completes pending requests. stop also returns a fatal error that the node reported earlier.
 func (m *member) stop(graceful bool) error {
 	if m.node == nil {
 		if m.listener != nil { // the node was never created
-			return m.listener.Close()
+			return errors.Join(m.listener.Close(), m.storage.stop())
 		}
-		return nil
+		return m.storage.stop()
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -77,11 +88,13 @@ func (m *member) stop(graceful bool) error {
 	err := m.node.Stop(ctx)
 	select {
 	case fatal := <-m.node.Fatal():
-		err = errors.Join(fatal, err)
+		if _, isRemoved := errors.AsType[*membership.Refused](fatal); !isRemoved || !m.isLeaving {
+			err = errors.Join(fatal, err)
+		}
 	default:
 	}
 	m.node = nil
-	return err
+	return errors.Join(err, m.storage.stop())
 }
 
 // tail is a writer that keeps the last limit bytes.

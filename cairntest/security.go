@@ -59,3 +59,17 @@ func (c *Cluster) TLS(user string) *tls.Config {
 	}
 	return cfg
 }
+
+// createToken returns a token with which a node can join a secure cluster.
+func (c *Cluster) createToken() string {
+	c.t.Helper()
+	ctx, cancel := context.WithTimeout(context.Background(), stepTimeout)
+	defer cancel()
+	i := slices.IndexFunc(c.nodes, func(m *member) bool { return m.node != nil })
+	if i < 0 {
+		c.t.Fatal("cairntest: create a token: no node is running")
+	}
+	resp, err := clusterpb.NewTrustClient(c.Admin(i)).CreateToken(ctx, &clusterpb.CreateTokenRequest{})
+	c.failOnError("create a token on", i, err)
+	return resp.Token
+}

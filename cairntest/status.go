@@ -53,7 +53,7 @@ func (c *Cluster) checkReplicated(ctx context.Context) error {
 				voters++
 			}
 		}
-		if want := min(len(c.nodes), 3); voters < want || r.LeaderNode == 0 {
+		if want := min(c.cfg.Nodes, 3); voters < want || r.LeaderNode == 0 {
 			return fmt.Errorf("range r%d of keyspace %s: %d of %d voters, leader n%d (0: none)",
 				r.Descriptor_.GetRangeId(), r.Keyspace, voters, want, r.LeaderNode)
 		}

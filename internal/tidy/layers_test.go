@@ -207,7 +207,7 @@ func ruleLayers(t *tree) (found []finding) {
 			case s.test && dir == "shard/faulttest": // or inject faults
 			case s.test && underAny(dir, []string{"internal/dial", "internal/provision"}): // or create a database
 			case s.test && dir == "meta/shards/leadership" && entry == "shard/supervisor": // or elect the kit's copies
-			case s.test && dir == "." && isExample: // an example needs a node to run against
+			case s.test && (dir == "." || dir == "cairntest") && isExample: // an example needs a node to run against
 			case to == layer && !underAny(dir, sameLayer[entry]):
 				found = append(found,
 					t.at(spec.Pos(),
