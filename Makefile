@@ -123,6 +123,7 @@ test.properties = tools/properties.sh 3
 # The abstract models check designs, and share no code with the product.
 test.designs = $(GO_TEST) ./linearizability/designs/...
 test.kube = go test -C $(KUBE) -vet=off ./...
+test.raftkv = go test -C $(RAFTKV) -vet=off -short $(TEST_FLAGS) ./...
 test.bench = go vet -C bench ./... && go test -C bench ./...
 # The expensive checks are in raftgroup and meta/route. Those of Pebble also run in make test SUITE=race.
 test.invariants = go test -tags invariants ./raftgroup/... ./meta/... ./node ./node/store ./node/router \
@@ -184,6 +185,7 @@ test-servers.states = go test -tags servers -count=1 -p 1 -parallel 4 -timeout 2
 	$(or $(PACKAGES),./agents/postgres ./agents/valkey)
 test-servers.endurance = go test -tags servers -count=1 -timeout 0 -v -run '^TestEndurance$$' \
 	$(or $(PACKAGES),./agents/postgres ./agents/valkey) -endurance $(or $(FOR),2h) $(FAULT_FLAGS)
+test-servers.raftkv = go test -C $(RAFTKV) -tags servers -count=1 -timeout 1h -v ./scenario
 # These suites run the tests that have the mark //test:SUITE. Those for the sanitizers reach each hook of the C modules.
 MARKED = tools/test-marked.sh $(SUITE)
 test-servers.ci              = $(MARKED) -parallel 3

@@ -77,6 +77,7 @@ states-postgres test-servers SUITE=states PACKAGES=./agents/postgres
 states-valkey test-servers SUITE=states PACKAGES=./agents/valkey
 sanitizers test-servers SUITE=sanitizers
 faults-sample test-servers SUITE=faults PACKAGES=./examples/...
+raftkv test-servers SUITE=raftkv
 faults-etcd test-servers SUITE=faults PACKAGES=./agents/etcd
 faults-postgres $postgres_faults RUN=^TestFaults$
 faults-postgres-load $postgres_faults RUN=^TestFaultsUnderLoad

@@ -7,6 +7,7 @@
 package raftkv
 
 import (
+	"encoding/json"
 	"errors"
 	"io"
 	"net"
@@ -45,6 +46,7 @@ func Open(dir string, l net.Listener, log io.Writer) (*DB, error) {
 	mux.Handle("/raft/", host)
 	mux.HandleFunc("GET /kv/{shard}", db.serveKey)
 	mux.HandleFunc("PUT /kv/{shard}", db.serveKey)
+	mux.HandleFunc("GET /members", db.serveMembers)
 	go db.server.Serve(l)
 	return db, nil
 }
@@ -76,4 +78,10 @@ func (db *DB) serveKey(w http.ResponseWriter, r *http.Request) {
 	default:
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)
 	}
+}
+
+// serveMembers shows what this process holds, without asking Cairn.
+func (db *DB) serveMembers(w http.ResponseWriter, r *http.Request) {
+	members, _ := db.Status(r.Context()) // never fails
+	json.NewEncoder(w).Encode(members)
 }
