@@ -51,6 +51,11 @@ func (m *Member) OnRejoining(now base.Instant) {
 }
 
 func (m *Member) runLocalMember(f Facts) Step {
+	// A volume that is mounted late may bring back a former member. If the database elects it, no leader can grant a
+	// new ID until it has stepped down, which is the first part of Discard.
+	if f.inCluster() && !f.hasOwnMember() && f.Local.Leader == f.Local.Member {
+		return Step{Action: Discard}
+	}
 	if f.isLost() {
 		if f.Now < m.rejoins.notBefore {
 			return Step{Reason: "the member keeps losing its log, so it joins again only after a pause"}

@@ -9,7 +9,8 @@ import (
 
 // This file ends the life of a member. Its node asks the leader, because only a leader can show that the cluster works
 // without that member. Until then the member keeps its ID and its data. So if the volumes of a majority were merely not
-// mounted yet, their members return as if nothing had happened.
+// mounted yet, their members form a quorum again. A leader may grant new IDs in the moment before it notices such a
+// loss. The former members then remain in its configuration, so they still form that quorum.
 
 // Retirement is the request of a node that wants to give up a member.
 type Retirement struct {
