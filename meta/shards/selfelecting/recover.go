@@ -30,7 +30,7 @@ func CheckRecovery(st *clusterpb.ShardStatus) (mayElect bool, _ error) {
 		case c.Raft == nil:
 			return false, refuse(fmt.Sprintf("the database on %s has not reported what it holds of %s", node, name),
 				"start that database; to do without its copy, stop its node")
-		case isCurrent && c.Raft.Leader != 0 && leadership.Epoch(d, c.Raft.Term) >= d.ShardLeader.GetEpoch():
+		case isCurrent && provesLeader(st, c) && leadership.Epoch(d, c.Raft.Term) >= d.ShardLeader.GetEpoch():
 			return false, refuse(name+" has a leader, so it needs no recovery", "see cairn shard show "+name)
 		}
 		intact[node] = isCurrent && c.Whole && c.Raft.Member == desc.MemberID(desc.ReplicaOn(d, node))
@@ -42,6 +42,19 @@ func CheckRecovery(st *clusterpb.ShardStatus) (mayElect bool, _ error) {
 		return false, refuse("no copy of "+name+" that answers has any data", "start the nodes of the other copies")
 	}
 	return desc.HasQuorum(d, func(n base.NodeID) bool { return intact[n] }), nil
+}
+
+// provesLeader reports whether the status of a copy shows that its cluster has a leader. A member that does not vote
+// never campaigns, so some libraries let it name a dead leader forever. Such a member may even have a voting replica.
+// So the word of a follower counts only if the leader's node has not answered.
+func provesLeader(st *clusterpb.ShardStatus, c *clusterpb.CopyStatus) bool {
+	if c.Raft.Leader == 0 || c.Raft.Leader == c.Raft.Member {
+		return c.Raft.Leader != 0
+	}
+	node := desc.ReplicaOfMember(st.Descriptor_, c.Raft.Leader).GetNodeId()
+	hasAnswered := slices.ContainsFunc(st.Copies, func(x *clusterpb.CopyStatus) bool { return x.NodeId == node })
+	own := desc.ReplicaOn(st.Descriptor_, base.NodeID(c.NodeId))
+	return !hasAnswered && own != nil && desc.Acknowledges(st.Descriptor_, own)
 }
 
 // promoteSurvivor returns the next step that makes a learner or an observer a voter of the range, because a recovery

@@ -36,6 +36,7 @@ func TestRecoveryIsRefusedWhileItCouldDoHarm(t *testing.T) {
 		{"one survivor", []*clusterpb.CopyStatus{intact(1, 0, 5), empty(2), empty(3)}, "mayElect=false <nil>"},
 		{"a majority", []*clusterpb.CopyStatus{intact(1, 0, 5), intact(2, 0, 5)}, "mayElect=true <nil>"},
 		{"a leader without a node", []*clusterpb.CopyStatus{intact(2, 1, 5), empty(3)}, "has a leader"},
+		{"a leader that is lost", []*clusterpb.CopyStatus{empty(1), intact(2, 1, 5)}, "mayElect=false <nil>"},
 		{"a leader in restored data", []*clusterpb.CopyStatus{intact(1, 1, 2), empty(2)}, "mayElect=false <nil>"},
 		{"a silent database", []*clusterpb.CopyStatus{intact(1, 0, 5), {NodeId: 2}}, "has not reported"},
 		{"data only on a stopped node", []*clusterpb.CopyStatus{empty(1), empty(2)}, "start the nodes"},
