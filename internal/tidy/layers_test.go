@@ -77,7 +77,7 @@ var layers = []struct {
 		packages: []string{"shard/faulttest"},
 		sees:     []string{"api", "client", "shard", "internal", "linearizability/growth"},
 	},
-	{layer: 5, packages: []string{"linearizability/splitprobe"}},
+	{layer: 5, packages: []string{"linearizability/splitprobe", "linearizability/raftprobe"}},
 	{layer: 6, packages: []string{"node/security/authz"}},
 	{layer: 6, packages: []string{"node/membership"}},
 	{layer: 6, packages: []string{"node/security/authn"}},
@@ -147,7 +147,7 @@ var foreign = []struct {
 		"cmd/cairn parses the flags, and passes a Config"},
 	{"k8s.io", nil, []string{"cmd/cairn-kube"},
 		"the sidecar is a separate program, so that neither cairn nor an embedded node links Kubernetes' client"},
-	{"go.etcd.io/raft/v3", raftValues, []string{"raftgroup", "examples"},
+	{"go.etcd.io/raft/v3", raftValues, []string{"raftgroup", "examples", "linearizability/raftprobe"},
 		"only raftgroup steps Raft; others may use its messages (raftpb) and pure functions"},
 }
 

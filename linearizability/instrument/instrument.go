@@ -25,10 +25,10 @@ import (
 	"strings"
 )
 
-// productDirs contain the code that is rewritten: the product, and the probe around the sample database.
+// productDirs contain the code that is rewritten: the product, and the databases that the search runs.
 var productDirs = []string{
 	"allocator", "client", "examples/shardkv", "internal", "kv", "meta", "node", "raftgroup", "shard", "transport",
-	"linearizability/splitprobe",
+	"linearizability/splitprobe", "linearizability/raftprobe",
 }
 
 var (

@@ -26,6 +26,7 @@ var seams = []struct{ dir, receiver, contract, methods string }{
 	{"linearizability/splitprobe", "Probe", "Storage",
 		"Fence Follow Lead Confirm Yield Drop Status SplitKey PrepareCut Cut"},
 	{"examples/shardkv", "DB", "Storage", "Replace Discard Switch"},
+	{"linearizability/raftprobe", "DB", "Storage", "Start AddLearner Promote Remove Transfer Delete Status"},
 	{"kv/engine", "Pebble", "Engine", "get newIter"},
 	{"kv/engine", "pebbleBatch", "Engine", "CommitNoSync CommitSync"},
 }

@@ -2,7 +2,7 @@
 //
 // "probe serve" is "shardkv serve" with a probe around its storage (see linearizability/splitprobe). The command jepsen
 // runs it in virtual time, and to test splits and merges. With --owners, it probes an additional group without data
-// instead.
+// instead. With --raft-ledger, it runs linearizability/raftprobe, a database that elects its own leaders.
 //
 // "probe own" is a service without data for the tests of node/e2e. It prints when it owns which shard, and can
 // misbehave.

@@ -28,6 +28,7 @@ type options struct {
 	owners, faultFile, loadFile string
 	repository                  string
 	archivedShard               uint
+	ledger                      string
 	volatile                    bool
 }
 
@@ -51,6 +52,7 @@ func parseFlags(args []string) *options {
 	f.StringVar(&o.socket, "socket", "", "")
 	f.StringVar(&o.group, "group", "", "")
 	f.StringVar(&o.node.Listen, "cairn", "", "")
+	f.StringVar(&o.node.Name, "name", "", "")
 	f.StringVar(&o.node.Locality, "locality", "", "")
 	f.BoolVar(&o.node.ReplaceLost, "replace-lost", false, "")
 	f.BoolVar(&o.node.UnsafeTesting, "unsafe-testing", false, "")
@@ -62,6 +64,7 @@ func parseFlags(args []string) *options {
 	f.StringVar(&o.loadFile, "load", "", "file with a key or a hash, whose owner reports load")
 	f.StringVar(&o.repository, "repository", "", "directory for the backups of --archived-shard")
 	f.UintVar(&o.archivedShard, "archived-shard", 0, "the only shard that can be backed up")
+	f.StringVar(&o.ledger, "raft-ledger", "", "run raftprobe instead of shardkv, with its ledger in this directory")
 	_ = f.Parse(args) // exits after an error
 	o.node.Store, o.node.Join = filepath.Join(o.dir, "cairn"), strings.Split(*join, ",")
 	o.node.Token = os.Getenv("CAIRN_TOKEN")
@@ -71,6 +74,9 @@ func parseFlags(args []string) *options {
 // runServe is the command "probe serve".
 func runServe(ctx context.Context, log *slog.Logger, args []string) error {
 	o := parseFlags(args)
+	if o.ledger != "" {
+		return o.runRaft(ctx, log)
+	}
 	db, err := shardkv.Open(filepath.Join(o.dir, "data"))
 	if err != nil {
 		return err
