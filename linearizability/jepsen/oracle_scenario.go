@@ -23,6 +23,9 @@ const (
 	smallStoreBytes = 8 << 20
 )
 
+// selfElectingOracleSeeds is selfElectingSeeds for the oracle, all of whose scenarios have a database.
+const selfElectingOracleSeeds = 4
+
 // DrawForOracle generates the random scenario for a seed whose faults are never healed.
 func DrawForOracle(seed uint64) Scenario {
 	r := base.NewRand(seed)
@@ -36,6 +39,7 @@ func DrawForOracle(seed uint64) Scenario {
 			ReplaceAfterMillis: cluster.OneOf[int64](r, 5000, 5000, 20_000),
 		},
 	}
+	s.SelfElecting = seed%selfElectingOracleSeeds == 1
 	if cluster.OneIn(r, 2) { // the harness otherwise relaxes the guard against mass failures
 		s.Policies = []string{"failed_share=30%", "failed_tier=zone"}
 	}

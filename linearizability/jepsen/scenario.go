@@ -29,6 +29,7 @@ type Scenario struct {
 	Nodes           int              `json:"nodes"`
 	Secure          bool             `json:"secure,omitempty"`
 	Database        cluster.Database `json:"database,omitempty"`
+	SelfElecting    bool             `json:"self_electing,omitempty"` // the database is raftprobe instead of shardkv
 	Topology        cluster.Topology `json:"topology,omitzero"`
 	Splits          cluster.Splits   `json:"splits,omitzero"`
 	Layout          cluster.Layout   `json:"layout,omitzero"`             // if set, package oracle runs the rounds
@@ -62,6 +63,9 @@ type Round struct {
 // RandomSize, as the number of nodes, lets Draw choose that number.
 const RandomSize = 0
 
+// selfElectingSeeds makes the database elect its own leaders in one scenario in this many.
+const selfElectingSeeds = 12
+
 // Draw generates the random scenario for a seed, with the given number of nodes. Each scenario uses only some of the
 // nemeses, workloads and chores, because a feature that is always on could mask the bugs of another feature (Groce et
 // al., Swarm Testing, 2012).
@@ -69,6 +73,15 @@ func Draw(seed uint64, nodes int) Scenario {
 	if nodes == RandomSize && seed%witnessSeeds == 0 {
 		return DrawWithWitness(seed)
 	}
+	return draw(seed, nodes, seed%selfElectingSeeds == 1)
+}
+
+// DrawSelfElecting is like Draw, but the scenario always has a database that elects its own leaders.
+func DrawSelfElecting(seed uint64, nodes int) Scenario {
+	return draw(seed, nodes, true /* selfElecting */)
+}
+
+func draw(seed uint64, nodes int, selfElecting bool) Scenario {
 	r := base.NewRand(seed)
 	s := Scenario{
 		Seed:            seed,
@@ -79,6 +92,9 @@ func Draw(seed uint64, nodes int) Scenario {
 	}
 	if nodes > 0 {
 		s.Nodes = nodes
+	}
+	if selfElecting {
+		s.SelfElecting, s.Database = true, cluster.OneOf(r, cluster.Embedded, cluster.Agent, cluster.Mixed)
 	}
 	kinds := workloads.Kinds()
 	if cluster.OneIn(r, 6) { // only these permit automatic splits and compactions
@@ -98,7 +114,7 @@ func Draw(seed uint64, nodes int) Scenario {
 	}
 	s.drawSettings(r)
 	s.Chores = s.drawChores(r, chore.All(), 1+r.Int63n(3))
-	if s.Database != "" && !slices.Contains(s.Chores, chore.ShardCommands) && cluster.OneIn(r, 2) {
+	if s.Database != "" && !selfElecting && !slices.Contains(s.Chores, chore.ShardCommands) && cluster.OneIn(r, 2) {
 		s.Chores[0] = chore.ShardCommands // favor this chore, because few scenarios can run it
 	}
 	s.Finale = s.drawChores(r, chore.All(), 1)
@@ -206,13 +222,14 @@ func (s *Scenario) missingCapabilities() map[cluster.Capability]string {
 	const why = "not in this scenario"
 	missing := s.Topology.MissingCapabilities()
 	for capability, has := range map[cluster.Capability]bool{
-		nemesis.SmallDisks: false,
-		cluster.Secure:     s.Secure,
-		cluster.Cuts:       s.Splits.Enabled(),
-		cluster.NoDatabase: s.Database == "",
-		cluster.Shards:     s.Database != "",
-		cluster.Virtual:    true,
-		cluster.Agents:     s.Database == cluster.Agent || s.Database == cluster.Mixed,
+		nemesis.SmallDisks:  false,
+		cluster.Secure:      s.Secure,
+		cluster.Cuts:        s.Splits.Enabled(),
+		cluster.NoDatabase:  s.Database == "",
+		cluster.Shards:      s.Database != "",
+		cluster.CairnElects: !s.SelfElecting,
+		cluster.Virtual:     true,
+		cluster.Agents:      s.Database == cluster.Agent || s.Database == cluster.Mixed,
 		cluster.Ranges: slices.ContainsFunc(s.Workloads, func(name string) bool {
 			k, _ := workloads.Named(name)
 			return k.SplitKey != nil && (s.Database == "" || !slices.Contains(s.Database.Workloads(), name))
@@ -255,6 +272,7 @@ func (s *Scenario) config() (cfg cluster.Config, err error) {
 		Nodes:          s.Nodes,
 		Dir:            "/cluster",
 		Database:       s.Database,
+		SelfElecting:   s.SelfElecting,
 		Topology:       s.Topology,
 		Splits:         s.Splits,
 		Layout:         s.Layout,
@@ -266,6 +284,9 @@ func (s *Scenario) config() (cfg cluster.Config, err error) {
 	}
 	if s.Layout.IsSet() {
 		cfg.Policies = append(slices.Clone(s.Policies), fmt.Sprint("replace_after=", s.Layout.ReplaceAfter()))
+	}
+	if s.SelfElecting && (s.Database == "" || s.Topology.HasWitness() || s.Splits.Enabled()) {
+		return cfg, errors.New("self_electing needs a database, and excludes a topology and splits")
 	}
 	if err := s.Topology.Validate(s.Nodes, s.Database); err != nil {
 		return cfg, err
@@ -394,6 +415,9 @@ func (s Scenario) String() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "seed %d: %d nodes, secure %t, database %q, round trip %d ms, flags %v, policies %v\n",
 		s.Seed, s.Nodes, s.Secure, s.Database, s.RoundTripMillis, s.Flags, s.Policies)
+	if s.SelfElecting {
+		fmt.Fprintln(&b, "the database elects its own leaders")
+	}
 	if s.Topology.HasWitness() {
 		fmt.Fprintf(&b, "topology %+v\n", s.Topology)
 	}

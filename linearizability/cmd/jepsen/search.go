@@ -91,6 +91,7 @@ type searchFlags struct {
 	verbose, witness bool
 	splits, guided   bool
 	oracle, cover    bool
+	selfElecting     bool
 }
 
 func newSearch(out io.Writer) *cobra.Command {
@@ -123,6 +124,8 @@ Run it in the source tree. The first run compiles every package again, which tak
 		"draw only clusters whose shard group has a witness, such as 2+1 and 2+2+1")
 	fs.BoolVar(&f.splits, "splits", false, "draw only clusters whose shards split and merge")
 	fs.BoolVar(&f.oracle, "oracle", false, "draw only clusters whose faults are never healed, and judge their repair")
+	fs.BoolVar(&f.selfElecting, "self-electing", false,
+		"draw only clusters whose database elects its own leaders; it can be combined with --oracle")
 	fs.BoolVar(&f.guided, "guided", false, "replace every second seed by a variation of one that reached rare code")
 	fs.BoolVar(&f.cover, "cover", false, "list the log messages and the error branches that no seed has reached")
 	fs.IntVar(&f.workers, "workers", runtime.NumCPU(), "number of seeds that run at a time")
@@ -131,6 +134,7 @@ Run it in the source tree. The first run compiles every package again, which tak
 	fs.BoolVarP(&f.verbose, "verbose", "v", false, "print the hash of each seed")
 	f.register(c)
 	c.MarkFlagsMutuallyExclusive("nodes", "witness", "splits", "oracle")
+	c.MarkFlagsMutuallyExclusive("witness", "splits", "self-electing")
 	return c
 }
 
@@ -181,7 +185,7 @@ func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) er
 		fmt.Fprintln(out, sum.Judged)
 	}
 	idle := sum.Cuts.Check(len(files) == 0)
-	if len(files) == 0 && !f.witness && !f.splits && !f.oracle {
+	if len(files) == 0 && !f.witness && !f.splits && !f.oracle && !f.selfElecting {
 		idle = errors.Join(idle, sum.Situations.Check())
 	}
 	if err == nil && idle != nil {
@@ -239,6 +243,9 @@ func (f *searchFlags) scenarios(files []string) (iter.Seq[jepsen.Scenario], erro
 				s = jepsen.DrawWithSplits(f.first + i)
 			} else if f.oracle {
 				s = jepsen.DrawForOracle(f.first + i)
+				s.SelfElecting = s.SelfElecting || f.selfElecting
+			} else if f.selfElecting {
+				s = jepsen.DrawSelfElecting(f.first+i, f.nodes)
 			}
 			if len(given) > 0 {
 				s = given[i%uint64(len(given))]

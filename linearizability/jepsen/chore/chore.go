@@ -50,7 +50,7 @@ func All() []Chore {
 		{Name: "commands", About: "changes keyspaces, ranges, policies and operations, and checks each command's claim",
 			Needs: []cluster.Capability{cluster.Virtual}, Do: runCommands},
 		{Name: ShardCommands, About: "moves, upgrades, backs up, restores and drills a shard, and checks each claim",
-			Needs: needsSpareShard(), Do: replaceShardData},
+			Needs: append(needsSpareShard(), cluster.CairnElects), Do: replaceShardData},
 		{Name: "users", About: "judges random requests by a model of the permissions", Needs: secure, Do: manageUsers},
 		{Name: "ca", About: "rotates the CA", Needs: secure, Do: rotateCA},
 	}

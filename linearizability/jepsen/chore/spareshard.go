@@ -66,13 +66,16 @@ func (o *operator) checkNothingDeleted(ctx context.Context) error {
 	}
 }
 
-// isSetAside reports whether the sample database has a key in one of the files that it has set aside.
+// isSetAside reports whether the database has a key in one of the files that it has set aside.
 func (o *operator) isSetAside(key string) bool {
-	quoted, _ := json.Marshal([]byte(o.expand("$name/" + key))) // never fails
+	stored := []byte(o.expand("$name/" + key))
+	if !o.cluster.Config.SelfElecting {
+		stored, _ = json.Marshal(stored) // never fails
+	}
 	for _, n := range o.cluster.Nodes {
 		files, _ := filepath.Glob(filepath.Join(n.DatabaseDir(), "set-aside-*")) // the pattern is valid
 		for _, file := range files {
-			if content, err := os.ReadFile(file); err == nil && bytes.Contains(content, quoted) {
+			if content, err := os.ReadFile(file); err == nil && bytes.Contains(content, stored) {
 				return true
 			}
 		}

@@ -35,6 +35,8 @@ type Config struct {
 	Topology Topology
 	Splits   Splits
 	Layout   Layout // it needs a World and a Database
+	// SelfElecting replaces shardkv by raftprobe, which elects its own leaders. It needs a World and a Database.
+	SelfElecting bool
 	// Endurance makes jepsen.Run an endurance run: see docs/contributing/endurance.md. Database must be Agent or empty.
 	Endurance bool
 	// SmallDisks puts each store on a small file system, which needs root. Database must be empty.

@@ -15,6 +15,8 @@ import (
 	goclient "github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability/virtual"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/shard"
 )
 
 // The formation of a cluster, in its first seconds, exercises code that an established cluster never runs. In virtual
@@ -86,6 +88,11 @@ func (c *Cluster) createAndDropGroup(ctx context.Context, client *goclient.Clien
 		return err
 	}
 	for _, d := range DescriptorsOf(st, base.KeyspaceID(group.ID)) {
+		if c.Config.SelfElecting {
+			if err := c.ledger().EndCluster(shard.ID(desc.ShardNumber(d)), desc.RaftCluster(d)); err != nil {
+				return err
+			}
+		}
 		isCordoned := func(x *metapb.Replica) bool { return slices.Contains(cordoned, x.NodeId) }
 		if len(slices.DeleteFunc(slices.Clone(d.Replicas), isCordoned)) < copies {
 			c.RecordViolation("cordoned nodes get no replicas", "%v are cordoned, but a new shard is on %v",

@@ -15,6 +15,7 @@ import (
 	goclient "github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/linearizability/raftprobe"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -35,6 +36,8 @@ const (
 const (
 	Shards Capability = "shards"
 	Agents Capability = "agents" // some databases have their own process
+	// CairnElects is missing if the database elects its own leaders, and so has no stamps, restores or drills.
+	CairnElects Capability = "cairn-elects"
 )
 
 const (
@@ -65,7 +68,7 @@ type ShardGroup struct {
 
 // hasProbes reports whether shardkv runs inside a probe, which prints when its process may serve a shard.
 func (c Config) hasProbes() bool {
-	return c.Splits.Enabled() || c.World != nil && c.Database != "" && !c.Layout.IsSet()
+	return c.Splits.Enabled() || c.World != nil && c.Database != "" && !c.Layout.IsSet() && !c.SelfElecting
 }
 
 func (c Config) hasSpareShard() bool {
@@ -75,10 +78,12 @@ func (c Config) hasSpareShard() bool {
 // Repository returns the path of RepositoryDir.
 func (c *Cluster) Repository() string { return filepath.Join(c.Config.Dir, RepositoryDir) }
 
+func (c *Cluster) ledger() raftprobe.Ledger { return raftprobe.Ledger(filepath.Join(c.Config.Dir, "ledger")) }
+
 // addDatabases builds the database, and makes all nodes run it.
 func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	program := "shardkv"
-	if cfg.hasProbes() {
+	if cfg.hasProbes() || cfg.SelfElecting {
 		program = "probe"
 	}
 	binary, err := c.build(ctx, program)
@@ -112,6 +117,9 @@ func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 	serve := []string{"serve", "--dir", n.Dir, "--group", GroupName, "--listen", endpoint}
 	if c.Config.hasSpareShard() {
 		serve = append(serve, "--repository", c.Repository(), "--archived-shard", fmt.Sprint(SpareShard))
+	}
+	if c.Config.SelfElecting {
+		serve = append(serve, "--raft-ledger", string(c.ledger()))
 	}
 	n.Store = filepath.Join(n.Dir, "cairn")
 	if mode == Embedded || mode == Mixed && n.Index%2 == 1 {
@@ -160,6 +168,9 @@ func (n *Node) Database() *Node {
 	}
 	return n
 }
+
+// Program returns the name of the program that the process runs.
+func (n *Node) Program() string { return filepath.Base(n.binary) }
 
 // DatabaseDir returns the directory of shardkv's data.
 func (n *Node) DatabaseDir() string { return filepath.Join(n.Dir, "data") }

@@ -23,6 +23,7 @@ import (
 // replace-one. Nemeses of one class are never paired, so two copies are never destroyed at once.
 func shardNemeses() []Nemesis {
 	shards, agents := []cluster.Capability{cluster.Shards, cluster.EqualCopies}, []cluster.Capability{cluster.Agents}
+	ofShardkv := append(slices.Clone(shards), cluster.CairnElects)
 	return []Nemesis{
 		{Name: "kill-agent", Class: killClass, About: "kills a database while its node lives", Needs: agents,
 			Begin: disturbOneProcess("killed the agent of", func(n *cluster.Node) error {
@@ -54,7 +55,7 @@ func shardNemeses() []Nemesis {
 			Name:  "old-agent-state",
 			Class: membershipClass,
 			About: "restarts a database on a backup of its data, while the only copy with the later writes is down",
-			Needs: shards,
+			Needs: ofShardkv,
 			Begin: exclusive(restoreDatabase),
 		},
 		{
@@ -68,7 +69,7 @@ func shardNemeses() []Nemesis {
 			Name:  "break-copy",
 			Class: membershipClass,
 			About: "kills the sender or receiver while a shard's data is transferred; the move must still complete",
-			Needs: shards,
+			Needs: ofShardkv,
 			Begin: exclusive(withoutCuts(breakCopy)),
 		},
 		{

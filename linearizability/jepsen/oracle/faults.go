@@ -143,7 +143,7 @@ func (o *oracle) stallDatabase(i int) error {
 		o.cluster.Machines[i].StallDiskOf("")
 		return nil
 	})
-	o.cluster.Machines[i].StallDiskOf("shardkv")
+	o.cluster.Machines[i].StallDiskOf(o.machines[i].node.Agent.Program())
 	return nil
 }
 
