@@ -80,19 +80,28 @@ func Check(t *testing.T, storage string, g Group) {
 	}
 }
 
-// readTable returns the cells of the first table below a heading of the page, without backquotes.
+// readTable returns a table of the page.
 func readTable(t *testing.T, heading string) [][]string {
 	t.Helper()
 	return readTableOf(t, page, heading)
 }
 
-func readTableOf(t *testing.T, file, heading string) (rows [][]string) {
+func readTableOf(t *testing.T, file, heading string) [][]string {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join(root(t), file))
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, section, _ := strings.Cut(string(text), "\n## "+heading+"\n")
+	rows := Parse(string(text), heading)
+	if len(rows) == 0 {
+		t.Fatalf("%s has no table below the heading %s", file, heading)
+	}
+	return rows
+}
+
+// Parse returns the cells of the first table below a heading of a page, without backquotes, or nil if there is none.
+func Parse(text, heading string) (rows [][]string) {
+	_, section, _ := strings.Cut(text, "\n## "+heading+"\n")
 	for line := range strings.Lines(strings.ReplaceAll(section, "`", "")) {
 		switch {
 		case strings.HasPrefix(line, "|-"):
@@ -101,9 +110,6 @@ func readTableOf(t *testing.T, file, heading string) (rows [][]string) {
 		case len(rows) > 0:
 			return rows
 		}
-	}
-	if len(rows) == 0 {
-		t.Fatalf("%s has no table below the heading %s", file, heading)
 	}
 	return rows
 }

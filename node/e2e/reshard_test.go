@@ -170,7 +170,7 @@ func serveFaultyStorage(t *testing.T, socket, endpoint string) *faultyStorage {
 }
 
 // must runs a command, and ends the test unless it succeeds.
-func (c *resharded) must(command string) {
+func (c *cluster) must(command string) {
 	c.t.Helper()
 	if err := c.output("exit 0$", command); err != nil {
 		c.t.Fatalf("%v\n%s", err, c.cairn("events", "--group", "orders"))

@@ -66,16 +66,22 @@ func (c *witnessed) start(t *testing.T, copies int, flags string) *witnessed {
 
 // createGroup waits for all nodes, creates the group, and connects the client.
 func (c *witnessed) createGroup(flags string) {
-	t := c.t
 	c.waitReplicated(3)
 	c.awaitOutput(fmt.Sprintf(`(?s)(active.*){%d}`, len(c.procs)), "node ls")
 	c.wantOutput("exit 0", "policy set balance=off")
 	c.wantOutput("exit 0",
 		fmt.Sprintf("shard-group create orders --shards 1 replicas=%d --wait %s", len(c.copies), flags))
+	c.connect()
+}
+
+// connect replaces the client by one with a new map.
+func (c *witnessed) connect() {
+	t := c.t
 	routes, err := c.cairnClient(client.Config{}).ShardMap(t.Context(), "orders", "")
 	mustDo(t, err)
-	c.kv = shardkv.NewClient(routes)
-	t.Cleanup(func() { c.kv.Close(); routes.Close() })
+	kv := shardkv.NewClient(routes)
+	c.kv = kv
+	t.Cleanup(func() { kv.Close(); routes.Close() })
 }
 
 func (c *witnessed) addNode(name, zone string) *proc {
