@@ -83,7 +83,7 @@ func ShardOf(key string, n int) shard.ID {
 }
 
 // ShardMap returns the map of a shard group. The caller must close it. In a secure cluster, the user needs the role
-// viewer.
+// viewer. If ctx has no deadline, the first map must arrive within Config.RequestTimeout.
 //
 // If cache is not empty, the map is saved in that file, which processes may share. If the file has a map of the group,
 // ShardMap returns it without contacting the cluster, and fetches the changes in the background.

@@ -21,6 +21,7 @@ type feed struct {
 	ctx    context.Context
 	end    context.CancelCauseFunc // ends the feed, and its streams with the given error
 	wg     *sync.WaitGroup
+	pacer  *pacer // shared by all feeds
 
 	mu          sync.Mutex
 	table       *table
@@ -35,7 +36,7 @@ type feed struct {
 var errNoContact = errors.New("no answer from a majority of the index's replicas")
 
 // startFeed starts a feed that runs until ctx ends, or until the group is dropped. It adds its goroutines to wg.
-func startFeed(ctx context.Context, cfg *Config, record *metapb.KeyspaceRecord, wg *sync.WaitGroup) *feed {
+func startFeed(ctx context.Context, cfg *Config, record *metapb.KeyspaceRecord, p *pacer, wg *sync.WaitGroup) *feed {
 	group := &clusterpb.RoutedGroup{
 		KeyspaceId:        record.KeyspaceId,
 		CreatedUnixMicros: record.CreatedUnixMicros,
@@ -48,6 +49,7 @@ func startFeed(ctx context.Context, cfg *Config, record *metapb.KeyspaceRecord, 
 		cfg:        cfg,
 		record:     record,
 		wg:         wg,
+		pacer:      p,
 		table:      newTable(group),
 		changed:    make(chan struct{}),
 		advanced:   make(chan struct{}),

@@ -28,11 +28,13 @@ const (
 	// messageBytes is the size at which an update continues in the next response. A slow link must carry a response
 	// well within a client's patience, and a stalled client retains one.
 	messageBytes = 32 << 10 // varies in [1, 32 << 10]
-	// mapBytesPerSecond limits the whole maps that a node sends. Without a limit, a thousand clients that start
-	// together keep the node from answering its peers, which then replace its leaders.
-	// mapBurstBytes is sent without a pause: about one map with 10,000 shards.
-	mapBytesPerSecond = 128 << 20
-	mapBurstBytes     = 1 << 20
+	// A node's streams take at most 1/paceShare of its cores, by pausing for paceInterval, which is about the shortest
+	// timer. messageCost and byteCost estimate the CPU time of sending, as measured with a thousand connections on a
+	// virtual machine. On two cores, a change so reaches a thousand clients within 0.2 s.
+	paceShare    = 4
+	paceInterval = time.Millisecond
+	messageCost  = 70 * time.Microsecond
+	byteCost     = 2 * time.Nanosecond
 	// outdatedBytes limits the outdated updates that a feed keeps for streams that are still sending them. It holds
 	// some tens of whole maps with 10,000 shards. The latest outdated update is kept whatever its size.
 	outdatedBytes = 16 << 20

@@ -2,7 +2,8 @@
 //
 // A node has one feed for each shard group that its clients follow. The feed polls the index (index.go), and keeps the
 // routes in a table (table.go), where each route is encoded once. All streams at the same version send the same bytes
-// (updates.go), and each stream has its own pace (stream.go).
+// (updates.go), and no stream waits for the client of another (stream.go). Together, the streams take only a
+// share of the CPU (pacer.go).
 //
 // A client resumes on any node with a cursor (cursor.go). Each route has the revision of its entry in the index, so a
 // node finds the changes since a cursor without a history, and compactions do not matter.
@@ -12,11 +13,11 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"runtime"
 	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"golang.org/x/time/rate"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -52,11 +53,11 @@ type Config struct {
 
 // Feeds serves the streams of a node. It costs nothing while there are none, and is safe for concurrent use.
 type Feeds struct {
-	cfg     Config
-	ctx     context.Context
-	stop    context.CancelCauseFunc
-	wg      sync.WaitGroup
-	mapRate *rate.Limiter // of whole maps, in bytes
+	cfg   Config
+	ctx   context.Context
+	stop  context.CancelCauseFunc
+	wg    sync.WaitGroup
+	pacer *pacer
 
 	mu    sync.Mutex
 	feeds map[uint64]*sharedFeed // by keyspace
@@ -71,7 +72,7 @@ type sharedFeed struct {
 
 // New returns the feeds of a node.
 func New(cfg Config) *Feeds {
-	fs := &Feeds{cfg: cfg, mapRate: rate.NewLimiter(mapBytesPerSecond, mapBurstBytes), feeds: map[uint64]*sharedFeed{}}
+	fs := &Feeds{cfg: cfg, pacer: newPacer(runtime.GOMAXPROCS(0)), feeds: map[uint64]*sharedFeed{}}
 	fs.ctx, fs.stop = context.WithCancelCause(context.Background())
 	return fs
 }
@@ -101,7 +102,7 @@ func (fs *Feeds) Watch(ctx context.Context, req *clusterpb.WatchRoutesRequest, s
 	if err != nil {
 		return status.Errorf(codes.Unavailable, "cannot read the routes of %s (%v): try another node", req.Group, err)
 	}
-	return f.stream(ctx, from, fs.mapRate, send)
+	return f.stream(ctx, from, send)
 }
 
 // open returns the feed of the group with a name. The caller must release it. A client that resumes does not depend on
@@ -141,7 +142,7 @@ func (fs *Feeds) acquire(record *metapb.KeyspaceRecord) (*sharedFeed, error) {
 	}
 	f := fs.feeds[record.KeyspaceId]
 	if f == nil || f.ctx.Err() != nil {
-		f = &sharedFeed{feed: startFeed(fs.ctx, &fs.cfg, record, &fs.wg)}
+		f = &sharedFeed{feed: startFeed(fs.ctx, &fs.cfg, record, fs.pacer, &fs.wg)}
 		fs.feeds[record.KeyspaceId] = f
 	}
 	if f.unused != nil {

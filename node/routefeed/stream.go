@@ -3,7 +3,6 @@ package routefeed
 import (
 	"context"
 
-	"golang.org/x/time/rate"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -75,41 +74,41 @@ func (f *feed) wait(ctx context.Context, event <-chan struct{}) error {
 	}
 }
 
-// stream sends updates, starting from a cursor, until it fails. Whole maps wait for mapRate, and changes never do.
-func (f *feed) stream(ctx context.Context, from cursor, mapRate *rate.Limiter, send func(Message) error) error {
-	f.mu.Lock()
-	u, changed := f.updates.acquire(f.table.baselineAt(from)), f.changed
-	f.mu.Unlock()
+// stream sends updates, starting from a cursor, until it fails.
+func (f *feed) stream(ctx context.Context, from cursor, send func(Message) error) error {
+	sent := func() baseline { return f.table.baselineAt(from) }
 	for {
-		err := f.send(u, func(m Message) error {
-			if u.from == (baseline{}) {
-				if err := mapRate.WaitN(ctx, min(len(m), mapBurstBytes)); err != nil {
-					return status.Error(codes.DeadlineExceeded, err.Error())
-				}
-			}
-			return send(m)
-		})
-		if err != nil {
-			return err
-		}
-		if err := f.wait(ctx, changed); err != nil {
+		if err := f.pacer.wait(ctx); err != nil {
 			return err
 		}
 		f.mu.Lock()
-		u, changed = f.updates.acquire(f.table.baselineAfter(u.version)), f.changed
+		u, changed := f.updates.acquire(sent()), f.changed
 		f.mu.Unlock()
+		if err := f.send(ctx, u, send); err != nil {
+			return err
+		}
+		version := u.version
+		sent = func() baseline { return f.table.baselineAfter(version) }
+		if err := f.wait(ctx, changed); err != nil {
+			return err
+		}
 	}
 }
 
 // send sends and releases an update. It retains only one message at a time, so that an eviction frees the others even
 // while the client reads nothing.
-func (f *feed) send(u *update, send func(Message) error) error {
+func (f *feed) send(ctx context.Context, u *update, send func(Message) error) error {
 	defer func() {
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		u.senders--
 	}()
 	for i := range u.count {
+		if i > 0 { // the stream has waited for the first message
+			if err := f.pacer.wait(ctx); err != nil {
+				return err
+			}
+		}
 		var m Message
 		f.mu.Lock()
 		if u.messages != nil {
@@ -119,6 +118,7 @@ func (f *feed) send(u *update, send func(Message) error) error {
 		if m == nil {
 			return errTooSlow
 		}
+		f.pacer.charge(m)
 		if err := send(m); err != nil {
 			return err
 		}

@@ -258,7 +258,7 @@ func TestStalledStreamsRetainBoundedMemory(t *testing.T) {
 	large := shardOn(0, "", "", 1)
 	large.ShardLeader.Endpoint = strings.Repeat("x", outdatedBytes/4)
 	x := newIndex(large)
-	f := &feed{table: x.table, updates: updates{table: x.table}}
+	f := &feed{pacer: newPacer(1), table: x.table, updates: updates{table: x.table}}
 	var stalled []*update
 	for i := range 20 {
 		x.table.setStale(i%2 == 0)
@@ -272,7 +272,7 @@ func TestStalledStreamsRetainBoundedMemory(t *testing.T) {
 		t.Errorf("got %d updates in memory, want the present one and four others", len(retained))
 	}
 	discard := func(Message) error { return nil }
-	oldest, newest := f.send(stalled[0], discard), f.send(stalled[18], discard)
+	oldest, newest := f.send(t.Context(), stalled[0], discard), f.send(t.Context(), stalled[18], discard)
 	if oldest != errTooSlow || newest != nil {
 		t.Errorf("got %v for the oldest stream and %v for a recent one, want errTooSlow and nil", oldest, newest)
 	}
