@@ -25,7 +25,7 @@ const nodeCommand = "shards-node"
 
 // topology is the configuration that all nodes share. Nodes are numbered from 0.
 type topology struct {
-	InitialNodes      int // one more node may join
+	InitialNodes      int // two more nodes may join
 	ShardCount        int
 	ManagerAddresses  []string // of the Cairn node or the controller in each process
 	DatabaseAddresses []string
@@ -33,8 +33,8 @@ type topology struct {
 }
 
 func newTopology(nodes, shards int) (topology, error) {
-	managers, managersErr := freeport.Reserve(nodes + 1)
-	databases, databasesErr := freeport.Reserve(nodes + 1)
+	managers, managersErr := freeport.Reserve(nodes + 2)
+	databases, databasesErr := freeport.Reserve(nodes + 2)
 	t := topology{InitialNodes: nodes, ShardCount: shards, ManagerAddresses: managers, DatabaseAddresses: databases}
 	return t, errors.Join(managersErr, databasesErr)
 }

@@ -27,6 +27,9 @@ const (
 	routeShard, routeLeaderNode      = 1, 6
 )
 
+// smallNodeLeaders is enough for a median, and takes a few seconds to move.
+const smallNodeLeaders = 20
+
 // followers are clients of the stream of routes, each with its own connection. They share the machine with the nodes,
 // so they keep no map, and decode only the shard and the leader of each route.
 type followers struct {
@@ -36,7 +39,7 @@ type followers struct {
 	messages atomic.Int64 // later responses that have routes
 	failure  atomic.Pointer[error]
 
-	former   []atomic.Uint64 // by shard: the ID of the killed node, if it led the shard
+	former   []atomic.Uint64 // by shard: the node of the former leader; 0: the leader has not changed
 	informed []atomic.Int64  // by shard: the followers that know a new leader
 	firstAt  []atomic.Int64  // by shard: when the first follower got it, in Unix nanoseconds
 	lastAt   []atomic.Int64  // likewise, for the last follower
@@ -85,18 +88,64 @@ func (m *cairnManager) routes(ctx context.Context, out *report.Block) error {
 	out.Add("idle cores with followers", after.cores)
 	out.Add("memory without followers, MB", before.megabytes)
 	out.Add("memory with followers, MB", after.megabytes)
-	if err := m.killWhileFollowed(ctx, f, out); err != nil {
+	if err := m.killSmallNode(ctx, f, out); err != nil {
+		return err
+	}
+	if err := m.killBusyNode(ctx, f, out); err != nil {
 		return err
 	}
 	return m.cli(ctx, "policy", "set", "balance=on")
 }
 
-// killWhileFollowed kills a node, and records the time from the election of each successor until the last
-// follower knows it. The other survivors show what the failover would have cost node 0 without followers.
-func (m *cairnManager) killWhileFollowed(ctx context.Context, f *followers, out *report.Block) error {
+// killSmallNode adds a node, lets it lead a few shards, and kills it. Unlike the failover of thousands of shards, that
+// does not saturate a small machine.
+func (m *cairnManager) killSmallNode(ctx context.Context, f *followers, out *report.Block) error {
+	db := m.db
+	small := db.InitialNodes + 1
+	if err := db.startNode(small); err != nil {
+		return err
+	}
+	ids := db.ledBy(0)
+	ids = ids[:min(len(ids), smallNodeLeaders)]
+	for _, id := range ids {
+		copies := db.routes.Route(id).Copies
+		nodes := fmt.Sprintf("%s,%d,%d", nodeName(small), copies[0].Node, copies[1].Node)
+		err := load.Poll(ctx, time.Second, time.Minute, func(ctx context.Context) error { // the node may be joining
+			name := fmt.Sprint(shardGroup, "/", id)
+			return m.cli(ctx, "shard", "move", name, "--to", nodes, "--leader", nodeName(small), "--wait")
+		})
+		if err != nil {
+			return err
+		}
+	}
+	if err := await(ctx, "the new node to lead", func() bool { return len(db.ledBy(small)) >= len(ids) }); err != nil {
+		return err
+	}
+	if err := load.Sleep(ctx, warmup); err != nil { // the followers must not mistake a previous leader for a successor
+		return err
+	}
+	for _, id := range ids {
+		f.former[id].Store(db.routes.Route(id).Leader.Node)
+	}
+	db.timeline.reset()
+	cpu, err := cpuDuring(func() error {
+		db.kill(small)
+		return f.awaitSuccessors(ctx, &db.timeline, ids...)
+	}, db.processes[0])
+	if err != nil {
+		return err
+	}
+	f.recordDelays(&db.timeline, ids, "small node", out)
+	out.Add("small node, CPU s", cpu[0])
+	return db.startNode(small)
+}
+
+// killBusyNode kills the node with the most leaders. The other survivors show what the failover would have cost node 0
+// without followers.
+func (m *cairnManager) killBusyNode(ctx context.Context, f *followers, out *report.Block) error {
 	db := m.db
 	victim := db.busiest()
-	led := db.ledBy(victim)
+	led := slices.DeleteFunc(db.ledBy(victim), func(id shard.ID) bool { return f.former[id].Load() != 0 })
 	for _, id := range led {
 		f.former[id].Store(db.routes.Route(id).Leader.Node)
 	}
@@ -111,33 +160,41 @@ func (m *cairnManager) killWhileFollowed(ctx context.Context, f *followers, out 
 	start := time.Now()
 	cpu, err := cpuDuring(func() error {
 		db.kill(victim)
-		return f.await(ctx, "all followers to know all successors", func() bool {
-			return !slices.ContainsFunc(led, func(id shard.ID) bool {
-				return f.lastAt[id].Load() == 0 || db.timeline.electedAt(id).IsZero()
-			})
-		})
+		return f.awaitSuccessors(ctx, &db.timeline, led...)
 	}, survivors...)
 	if err != nil {
 		return err
 	}
-	var untilFirst, untilLast []time.Duration
-	for _, id := range led {
-		electedAt := db.timeline.electedAt(id)
-		untilFirst = append(untilFirst, max(0, time.Unix(0, f.firstAt[id].Load()).Sub(electedAt)))
-		untilLast = append(untilLast, max(0, time.Unix(0, f.lastAt[id].Load()).Sub(electedAt)))
-	}
-	out.Add("failovers", float64(len(led)))
-	out.Add("all failovers, s", time.Since(start).Seconds())
-	out.AddQuantiles("until the first follower knows", untilFirst)
-	out.AddQuantiles("until the last follower knows", untilLast)
-	out.Add("responses per follower", float64(f.messages.Load())/float64(f.count))
+	out.Add("busy node, failovers", float64(len(led)))
+	out.Add("busy node, all failovers, s", time.Since(start).Seconds())
+	f.recordDelays(&db.timeline, led, "busy node", out)
+	out.Add("busy node, responses per follower", float64(f.messages.Load())/float64(f.count))
 	var others float64
 	for _, seconds := range cpu[1:] {
 		others += seconds / float64(len(cpu)-1)
 	}
-	out.Add("failovers, CPU s with followers", cpu[0])
-	out.Add("failovers, CPU s of another node", others)
+	out.Add("busy node, CPU s with followers", cpu[0])
+	out.Add("busy node, CPU s of another node", others)
 	return db.startNode(victim)
+}
+
+func (f *followers) awaitSuccessors(ctx context.Context, t *timeline, ids ...shard.ID) error {
+	isPending := func(id shard.ID) bool { return f.lastAt[id].Load() == 0 || t.electedAt(id).IsZero() }
+	return f.await(ctx, "all followers to know the successors", func() bool {
+		return !slices.ContainsFunc(ids, isPending)
+	})
+}
+
+// recordDelays records the times from the election of each successor until the first and the last follower knew it.
+func (f *followers) recordDelays(t *timeline, ids []shard.ID, event string, out *report.Block) {
+	var untilFirst, untilLast []time.Duration
+	for _, id := range ids {
+		electedAt := t.electedAt(id)
+		untilFirst = append(untilFirst, max(0, time.Unix(0, f.firstAt[id].Load()).Sub(electedAt)))
+		untilLast = append(untilLast, max(0, time.Unix(0, f.lastAt[id].Load()).Sub(electedAt)))
+	}
+	out.AddQuantiles(event+", first follower", untilFirst)
+	out.AddQuantiles(event+", last follower", untilLast)
 }
 
 type idleUsage struct{ cores, megabytes float64 }

@@ -28,9 +28,9 @@ themselves: it lasts from Yield, or from the kill, until a copy has returned fro
   idle          CPU, log syncs, and the TCP segments of the whole machine, with and without shards, for --length
   drain, kill   the node with the most leaders is drained, or killed
   status        the duration of cairn status, also with a killed and with a hanging node (Cairn only)
-  routes        --followers clients follow the stream of routes on one node, and another node is killed (Cairn only)
   join          some shards become large and others hot, and then a node joins (Cairn only)
-  decommission  a node is removed (Cairn only)`
+  decommission  a node is removed (Cairn only)
+  routes        --followers clients follow the routes on one node, and two others are killed in turn (Cairn only)`
 
 // manager is the system that manages the shards.
 type manager interface {
@@ -91,7 +91,7 @@ func Suite() suite.Suite {
 }
 
 func partNames() []string {
-	return []string{"idle", "drain", "kill", "status", "routes", "join", "decommission"}
+	return []string{"idle", "drain", "kill", "status", "join", "decommission", "routes"}
 }
 
 func (o *options) compare(ctx context.Context, env *suite.Env) error {
