@@ -9,6 +9,8 @@ const (
 	pollInterval = 250 * time.Millisecond
 	// retryInterval is the pause before a server is started again, or tries again to join.
 	retryInterval = 500 * time.Millisecond
+	// recoveryInterval is the pause after a recovery has failed. Each attempt copies the whole log.
+	recoveryInterval = 10 * time.Second
 	// statusTimeout is how long a server may take to report its status before it counts as down. The timeout is short,
 	// because etcd serves the status from memory.
 	statusTimeout = time.Second

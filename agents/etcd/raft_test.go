@@ -141,6 +141,14 @@ func TestRecoveryKeepsEntriesThatAreNotKnownToBeCommitted(t *testing.T) {
 	t.Parallel()
 	h := newHarness(t)
 	all := h.bootstrap(2, "--heartbeat-interval=200", "--election-timeout=3000")
+	for range 70 { // the log gets a second segment
+		h.Await("a large value", func() error {
+			return h.etcd(all[0].Endpoint, func(ctx context.Context, c *clientv3.Client) error {
+				_, err := c.Put(ctx, "large", strings.Repeat("x", 1<<20))
+				return err
+			})
+		})
+	}
 	leader := h.awaitMembers(all, "1 2")
 	h.Must(all[2-leader.Member].Close(h.ctx))
 	err := h.etcd(leader.Endpoint, func(ctx context.Context, c *clientv3.Client) error {
@@ -155,7 +163,7 @@ func TestRecoveryKeepsEntriesThatAreNotKnownToBeCommitted(t *testing.T) {
 	}
 	leader.Member = 1001
 	leader.start(2 /* cluster */, shard.Recover, []shard.Peer{leader.Peer})
-	h.checkKeys(leader.Endpoint, []string{"key", "uncommitted"})
+	h.checkKeys(leader.Endpoint, []string{"key", "large", "uncommitted"})
 }
 
 type storage struct {

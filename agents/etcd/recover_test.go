@@ -198,6 +198,23 @@ func TestRestoredClusterAdoptsRunningMembers(t *testing.T) {
 	}
 }
 
+// The new node has the address of the former one, whose member still runs.
+func TestNodeThatHasLostItsStoreIsReplaced(t *testing.T) {
+	t.Parallel()
+	c, leader, _ := startWithKeys(t)
+	before := c.Copies()
+	leader.MayLoseCopy()
+	leader.StopNode(syscall.SIGKILL)
+	c.killAgent(leader)
+	c.Must(os.Remove(leader.Path("etcd/agent.sock.lease"))) // it binds the agent to the former node
+	c.Must(os.RemoveAll(leader.Path("cairn")))
+	c.startAgent(leader)
+	leader.ReplaceLost()
+	c.startNode(leader)
+	c.AwaitReplacement(before)
+	c.checkAll("the new node has a member")
+}
+
 func TestMemberWhoseAgentStaysDownIsReplaced(t *testing.T) {
 	t.Parallel()
 	c, _, followers := startWithKeys(t)

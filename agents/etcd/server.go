@@ -73,10 +73,14 @@ func (s *server) start() {
 			if s.inspect(false /* isRunning */) != "" || s.launcher.Delay() > 0 {
 				continue
 			}
-			if flags, err := s.prepare(ctx); err == nil {
+			flags, err := s.prepare(ctx)
+			if err == nil {
 				s.run(ctx, flags)
-			} else {
-				s.onObstacle(err)
+				continue
+			}
+			s.onObstacle(err)
+			if s.currentMembership().isRecovering() {
+				pause(ctx, recoveryInterval)
 			}
 		}
 	})
