@@ -39,13 +39,24 @@ func (c *cairn) addresses() (all []string) {
 	return all
 }
 
-func (c *cairn) nodeCommand(m Machine) ([]string, error) {
-	cfg := &c.cluster.cfg
-	args := []string{
-		c.binary, "start", "--insecure", "--name", m.Name, "--store", m.machine.store(), "--listen", nodeAddress(m.IP),
-		"--join", strings.Join(c.addresses(), ","), "--locality", fmt.Sprint("zone=z", m.machine.site+1),
+func (c *cairn) nodeOf(m Machine) Node {
+	return Node{
+		Name:        m.Name,
+		Store:       m.machine.store(),
+		Listen:      nodeAddress(m.IP),
+		Join:        c.addresses(),
+		Zone:        fmt.Sprint("z", m.machine.site+1),
+		ReplaceLost: m.machine.isNewNode,
 	}
-	if m.machine.isNewNode {
+}
+
+func (c *cairn) nodeCommand(m Machine) ([]string, error) {
+	cfg, n := &c.cluster.cfg, c.nodeOf(m)
+	args := []string{
+		c.binary, "start", "--insecure", "--name", n.Name, "--store", n.Store, "--listen", n.Listen,
+		"--join", strings.Join(n.Join, ","), "--locality", "zone=" + n.Zone,
+	}
+	if n.ReplaceLost {
 		args = append(args, "--replace-lost")
 	} else {
 		args = append(args, "--bootstrap-expect", strconv.Itoa(len(m.Peers)))
@@ -96,6 +107,9 @@ func (c *cairn) create(ctx context.Context) (err error) {
 // checkAgents returns an error unless each agent answers its node.
 func (c *cairn) checkAgents(ctx context.Context) error {
 	for _, m := range c.cluster.databaseMachines() {
+		if c.cluster.cfg.Embedded != nil {
+			break
+		}
 		conn, err := net.DialTimeout("unix", m.Socket, requestTimeout)
 		if err != nil {
 			return fmt.Errorf("the agent of %s: %w", m.Name, err)

@@ -31,6 +31,7 @@ const (
 	needsNode     trait = 1 << iota
 	needsServer         // apart from the agent
 	needsChildren       // of the server
+	needsAgent          // apart from the node
 	needsDatabase       // a witness has none
 	needsDevice
 	needsSpare
@@ -81,20 +82,22 @@ func sequence(steps ...func(*scene, []*machine)) func(*scene, []*machine) {
 func processActions() []action {
 	const (
 		ofServer = needsServer | needsDatabase | keepsProcesses
+		ofAgent  = needsAgent | needsDatabase | stopsAgent
+		ofNode   = needsAgent | needsNode
 		restarts = exclusive | momentary
 	)
 	return []action{
 		{"kill-server", anyOrAll, ofServer | momentary, kill(server)},
 		{"kill-server-parent", anyMachine, ofServer | needsChildren | momentary, (*scene).killServerParents},
-		{"kill-agent", anyOrAll, needsDatabase | stopsAgent, kill(agent)},
-		{"kill-node", anyOrAll, needsNode, kill(node)},
+		{"kill-agent", anyOrAll, ofAgent, kill(agent)},
+		{"kill-node", anyOrAll, ofNode, kill(node)},
 		{"kill-machine", anyOrAll, cutsOff, kill(everything)},
-		{"restart-agent", anyOrAll, needsDatabase | stopsAgent | restarts, sequence(kill(agent), (*scene).start)},
+		{"restart-agent", anyOrAll, ofAgent | restarts, sequence(kill(agent), (*scene).start)},
 		{"restart-machine", anyOrAll, restarts, sequence(kill(everything), (*scene).start)},
 		{"power-loss", anyOrAll, needsDevice | swapsFiles | exclusive | cutsOff, (*scene).losePower},
 		{"stop-server", anyOrAll, ofServer | hangsServer, stop(server)},
-		{"stop-agent", anyOrAll, needsDatabase | stopsAgent | keepsProcesses, stop(agent)},
-		{"stop-node", anyOrAll, needsNode | keepsProcesses, stop(node)},
+		{"stop-agent", anyOrAll, ofAgent | keepsProcesses, stop(agent)},
+		{"stop-node", anyOrAll, ofNode | keepsProcesses, stop(node)},
 		{"stop-machine", anyOrAll, stopsAgent | keepsProcesses | cutsOff, stop(everything)},
 	}
 }
@@ -278,6 +281,8 @@ func (a action) at(t target, cfg Config) fault {
 		switch machines := s.find(t); {
 		case len(machines) == 0:
 			return inapplicable("the shard has no " + t)
+		case a.traits&(needsAgent|needsServer) != 0 && cfg.Embedded != nil:
+			return errOneProcess
 		case a.traits&needsServer != 0 && !s.hasServer():
 			return inapplicable("the agent is its own server")
 		case a.traits&needsChildren != 0 && len(serverParents(machines[0])) == 0:
@@ -348,6 +353,8 @@ func outdatedFaults() []fault {
 			applies: func(s *scene) error {
 				if s.cairn != nil && !s.promises.async {
 					return inapplicable("the group is not asynchronous")
+				} else if i.agentDown && s.cfg.Embedded != nil {
+					return errOneProcess
 				}
 				return nil
 			},

@@ -129,7 +129,13 @@ func (c *cluster) newMachine(i, site int, peers []string) *machine {
 	if c.cfg.Server != nil {
 		m.services = append(m.services, &service{name: "server", part: server, command: c.cfg.Server})
 	}
-	if !c.cfg.Witness || site < len(c.cfg.Sites)-1 {
+	hasDatabase := !c.cfg.Witness || site < len(c.cfg.Sites)-1
+	if hasDatabase && c.cfg.Embedded != nil {
+		command := func(m Machine) ([]string, error) { return c.cfg.Embedded(m, c.cairn.nodeOf(m)) }
+		m.services = []*service{{name: "database", part: node | agent, command: command}}
+		return m
+	}
+	if hasDatabase {
 		m.services = append(m.services, &service{name: "agent", part: agent, command: c.cfg.Agent})
 	}
 	if c.cairn != nil {

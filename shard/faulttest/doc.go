@@ -30,6 +30,23 @@
 // Run needs Linux, root, iproute2 and util-linux. Without them it skips all faults. Without loop devices and
 // e2fsprogs, it skips the faults that need a block device. The table lists the skipped faults.
 //
+// # Testing a database that embeds its node
+//
+// Supply [Config.Embedded] instead of Agent. Each machine then runs one process, whose data and whose node's store are
+// on separate disks:
+//
+//	Embedded: func(m faulttest.Machine, n faulttest.Node) ([]string, error) {
+//		return []string{
+//			mydb, "--dir", m.Dir, "--listen", m.IP + ":7000", "--group", faulttest.Group, "--insecure",
+//			"--name", n.Name, "--store", n.Store, "--cairn", n.Listen, "--join", strings.Join(n.Join, ","),
+//			"--zone", n.Zone, fmt.Sprint("--replace-lost=", n.ReplaceLost),
+//		}, nil
+//	},
+//
+// The faults that kill, stop or pause only the node, the agent or the server are then skipped as inapplicable, because
+// those of the whole machine do the same. The faults of a single disk or port remain. examples/raftkv/faults_test.go is
+// a complete test.
+//
 // # How long a fault lasts
 //
 // A fault lasts at least 1.5 s longer than the group's failover_after. If it leaves a majority unharmed, it lasts until

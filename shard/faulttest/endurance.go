@@ -43,8 +43,8 @@ type Endurance struct {
 // only has to stay below half of the disk.
 func Endure(t *testing.T, cfg Config, e Endurance) {
 	t.Helper()
-	if cfg.Manager != nil || e.Length <= 0 || e.MetricsPort == 0 {
-		t.Fatal("faulttest: Endure needs Length and MetricsPort, and does not work with a Manager")
+	if cfg.Manager != nil || cfg.Embedded != nil || e.Length <= 0 || e.MetricsPort == 0 {
+		t.Fatal("faulttest: Endure needs Length and MetricsPort, and works with neither a Manager nor Embedded")
 	}
 	r, faults := newRunner(t, cfg)
 	defer r.closeCluster()

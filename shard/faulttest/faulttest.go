@@ -17,11 +17,15 @@ import (
 // Group is the name of the shard group.
 const Group = "db"
 
-// Config describes the system under test. Agent, Port, Data and Dial are required.
+// Config describes the system under test. Port, Data, Dial, and either Agent or Embedded are required.
 type Config struct {
 	// Agent returns the command line of a machine's agent, and may write its configuration file. Run calls it before
 	// each start.
 	Agent func(Machine) ([]string, error)
+	// Embedded replaces Agent for a database that runs its Cairn node in the same process. It returns the command line
+	// of that process, which must start the node as described, and serve the group Group at Machine.IP and Port. The
+	// process must exit if cairn.Start fails. Run calls Embedded before each start.
+	Embedded func(Machine, Node) ([]string, error)
 	// Port is the port of the database's endpoint. Its other connections must use one of the next nine ports.
 	Port int
 	// Data is a pattern for the server's data below Machine.Dir, without the files of the agent, such as "*/data".
@@ -117,6 +121,16 @@ type Machine struct {
 	machine *machine
 }
 
+// Node has the fields of cairn.Config that an embedded node needs. The node must also be Insecure.
+type Node struct {
+	Name        string
+	Store       string // on another disk than Machine.Dir
+	Listen      string
+	Join        []string // the addresses of all nodes, which found the cluster together
+	Zone        string   // for the locality zone=Zone
+	ReplaceLost bool
+}
+
 // ServerPIDs returns the processes of the machine, except for its node and its agent.
 func (m Machine) ServerPIDs() []int { return m.machine.serverPIDs() }
 
@@ -157,10 +171,13 @@ func Run(t *testing.T, cfg Config) Report {
 // newRunner checks a configuration, and returns the faults that it selects.
 func newRunner(t *testing.T, cfg Config) (*runner, []fault) {
 	t.Helper()
-	if cfg.Agent == nil || cfg.Port == 0 || cfg.Data == "" || cfg.Dial == nil {
-		t.Fatal("faulttest: the Config needs Agent, Port, Data and Dial")
-	} else if cfg.Manager != nil && cfg.DialLeader == nil {
+	switch {
+	case (cfg.Agent == nil) == (cfg.Embedded == nil) || cfg.Port == 0 || cfg.Data == "" || cfg.Dial == nil:
+		t.Fatal("faulttest: the Config needs Port, Data, Dial, and either Agent or Embedded")
+	case cfg.Manager != nil && cfg.DialLeader == nil:
 		t.Fatal("faulttest: a Config with a Manager needs DialLeader")
+	case cfg.Embedded != nil && (cfg.Manager != nil || cfg.Server != nil || cfg.NodeFlags != nil):
+		t.Fatal("faulttest: a Config with Embedded cannot have a Manager, a Server or NodeFlags")
 	}
 	cfg.setDefaults()
 	selected, err := regexp.Compile(cfg.Select)

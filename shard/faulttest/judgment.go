@@ -42,6 +42,8 @@ func pauseFault(name string, parts part) fault {
 		applies: func(s *scene) error {
 			if s.promises.selfElecting {
 				return inapplicable("the database elects its own leader, so failover_after does not apply")
+			} else if parts != everything && s.cfg.Embedded != nil {
+				return errOneProcess
 			}
 			return nil
 		},

@@ -46,11 +46,18 @@ type service struct {
 	killed  bool         // the tester has ended the process
 }
 
+// hasRefusedStore reports whether the exit of a process may be that of a node that refuses its store. A database that
+// embeds its node chooses the exit code.
+func (s *service) hasRefusedStore() bool {
+	code := s.process.Wait().ExitCode()
+	return s.part == node && code == exitNeedsOperator || s.part == node|agent && code > 0
+}
+
 func (m *machine) store() string { return filepath.Join(m.nodeDisk.Dir, "store") }
 
 // has reports whether the tester starts a process of a kind on the machine.
 func (m *machine) has(p part) bool {
-	return slices.ContainsFunc(m.services, func(s *service) bool { return s.part == p })
+	return slices.ContainsFunc(m.services, func(s *service) bool { return s.part&p != 0 })
 }
 
 // start starts the services that are not running. It describes those that have exited without a reason.
@@ -61,7 +68,7 @@ func (m *machine) start() (exits []string, _ error) {
 		}
 		switch {
 		case s.process == nil || s.killed || m.diskFailed:
-		case s.part == node && m.storeDamaged && s.process.Wait().ExitCode() == exitNeedsOperator:
+		case m.storeDamaged && s.hasRefusedStore():
 			m.storeDamaged, s.killed = false, true
 			if err := m.replace(); err != nil {
 				return exits, err

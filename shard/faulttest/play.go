@@ -13,6 +13,8 @@ import (
 // inapplicable is the reason why a fault makes no sense for a system.
 type inapplicable string
 
+const errOneProcess inapplicable = "the database and its node are one process, so see the same fault of the machine"
+
 // Error implements error.
 func (i inapplicable) Error() string { return string(i) }
 
