@@ -2,6 +2,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -54,6 +55,8 @@ func serve(ctx context.Context, args []string) error {
 	listen := f.String("listen", "127.0.0.1:7500", "address for the clients and the other processes of the database")
 	join := f.String("join", "", "addresses of the cluster's first Cairn nodes")
 	zone := f.String("zone", "", "zone of the machine; the copies of a shard are spread over the zones")
+	groupName := f.String("group", group, "name of the shard group")
+	f.StringVar(&cfg.Store, "store", "", "directory of Cairn, if it should not be below --dir")
 	f.StringVar(&cfg.Listen, "cairn", "127.0.0.1:7400", "address of the Cairn node in this process")
 	f.StringVar(&cfg.Name, "name", "", "name of the node in the cluster")
 	f.BoolVar(&cfg.Insecure, "insecure", false, "run the node without TLS, and so without $CAIRN_TOKEN")
@@ -61,7 +64,7 @@ func serve(ctx context.Context, args []string) error {
 	if err := f.Parse(args); err != nil || f.NArg() > 0 {
 		return errors.New(usage)
 	}
-	cfg.Store = filepath.Join(*dir, "cairn")
+	cfg.Store = cmp.Or(cfg.Store, filepath.Join(*dir, "cairn"))
 	cfg.Join = strings.FieldsFunc(*join, func(r rune) bool { return r == ',' })
 	if *zone != "" {
 		cfg.Locality = "zone=" + *zone
@@ -75,7 +78,7 @@ func serve(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
-	cfg.Shards = []cairn.ShardGroup{{Name: group, Endpoint: *listen, Raft: db}}
+	cfg.Shards = []cairn.ShardGroup{{Name: *groupName, Endpoint: *listen, Raft: db}}
 	node, err := cairn.Start(ctx, cfg)
 	if err != nil {
 		return err
