@@ -3,7 +3,7 @@
 // etcd reveals the end of its log through no API, and answers no request after a start without a quorum. Its flag
 // --force-new-cluster discards the entries that the member does not know to be committed, and keeps the ID of the
 // cluster. etcd's own package for this format is part of the module of its server, which every user of Cairn would then
-// have to require. The format is the same in all releases of etcd 3.
+// have to require. The format is the same in etcd 3.4 and 3.6.
 package wal
 
 import (
