@@ -189,14 +189,17 @@ func (m *ShardMap) Route(id shard.ID) ShardRoute {
 	return m.table.route(id)
 }
 
-// Healthy returns those copies of a route that have caught up, and whose node and database are up. The cluster needs a
-// few seconds to notice a failure. Healthy does not know how far a follower lags, nor whether a single copy has failed
-// while the others on its node work. A map from the cache file has no healthy copies until it reaches the cluster.
+// Healthy returns those copies of a route that have their data, and that are neither down nor blocked. The cluster
+// needs a few seconds to notice a failure. Healthy does not know how far a follower lags. A map from the cache file has
+// no healthy copies until it reaches the cluster.
 func (m *ShardMap) Healthy(r ShardRoute) []shard.Member {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return slices.DeleteFunc(slices.Clone(r.Copies), func(c shard.Member) bool {
-		return !m.table.isUp[c.Node] || slices.Contains(r.CatchingUp, c.Replica)
+		n := m.table.nodes[c.Node]
+		_, hasFailed := slices.BinarySearch(n.GetUnhealthyShards(), uint32(r.ID))
+		return n.GetHealth() != clusterpb.RoutedNodeHealth_ROUTED_NODE_HEALTH_UP || hasFailed ||
+			slices.Contains(r.CatchingUp, c.Replica)
 	})
 }
 

@@ -17,10 +17,10 @@ type shardTable struct {
 	group     groupID // zero if the group was dropped
 	cursor    string  // of the latest update; empty if there was none
 	partition shard.Partition
-	entries   []shardEntry       // of a modulo group, by shard
-	spans     spanTable          // of a partitioned group
-	endpoints map[uint64]string  // by node; replaced, never modified
-	isUp      map[uint64]bool    // by node
+	entries   []shardEntry      // of a modulo group, by shard
+	spans     spanTable         // of a partitioned group
+	endpoints map[uint64]string // by node; replaced, never modified
+	nodes     map[uint64]*clusterpb.RoutedNode
 	layouts   map[string]*layout // recently used layouts, keyed by their node and replica IDs
 }
 
@@ -161,11 +161,11 @@ func (t *shardTable) apply(resp *clusterpb.WatchRoutesResponse) {
 func (t *shardTable) applyNodes(nodes []*clusterpb.RoutedNode) {
 	endpoints := map[uint64]string{}
 	maps.Copy(endpoints, t.endpoints)
-	if t.isUp == nil {
-		t.isUp = map[uint64]bool{}
+	if t.nodes == nil {
+		t.nodes = map[uint64]*clusterpb.RoutedNode{}
 	}
 	for _, n := range nodes {
-		t.isUp[n.NodeId] = n.Health == clusterpb.RoutedNodeHealth_ROUTED_NODE_HEALTH_UP
+		t.nodes[n.NodeId] = n
 		if n.Endpoint == "" {
 			delete(endpoints, n.NodeId)
 		} else {

@@ -30,7 +30,7 @@ type RoutedNodeHealth int32
 const (
 	RoutedNodeHealth_ROUTED_NODE_HEALTH_UNSPECIFIED  RoutedNodeHealth = 0
 	RoutedNodeHealth_ROUTED_NODE_HEALTH_UP           RoutedNodeHealth = 1
-	RoutedNodeHealth_ROUTED_NODE_HEALTH_STORAGE_DOWN RoutedNodeHealth = 2 // the node is up, but the group's database or its agent serves no requests there
+	RoutedNodeHealth_ROUTED_NODE_HEALTH_STORAGE_DOWN RoutedNodeHealth = 2 // the node is up, but the group's database or its agent serves no requests there, or over 1,000 of its copies are unhealthy
 	RoutedNodeHealth_ROUTED_NODE_HEALTH_DOWN         RoutedNodeHealth = 3 // the node is suspect, has failed, has left, or has not started yet
 )
 
@@ -297,13 +297,14 @@ func (x *RoutedGroup) GetShards() uint32 {
 
 // RoutedNode is a node of the cluster, as the serving node sees it.
 type RoutedNode struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Address       string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`   // where the node serves this stream; empty: it has left the cluster
-	Endpoint      string                 `protobuf:"bytes,3,opt,name=endpoint,proto3" json:"endpoint,omitempty"` // where the group's database listens on the node; empty: the node has no storage for the group
-	Health        RoutedNodeHealth       `protobuf:"varint,4,opt,name=health,proto3,enum=cairn.cluster.v1.RoutedNodeHealth" json:"health,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	NodeId          uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Address         string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`   // where the node serves this stream; empty: it has left the cluster
+	Endpoint        string                 `protobuf:"bytes,3,opt,name=endpoint,proto3" json:"endpoint,omitempty"` // where the group's database listens on the node; empty: the node has no storage for the group
+	Health          RoutedNodeHealth       `protobuf:"varint,4,opt,name=health,proto3,enum=cairn.cluster.v1.RoutedNodeHealth" json:"health,omitempty"`
+	UnhealthyShards []uint32               `protobuf:"varint,5,rep,packed,name=unhealthy_shards,json=unhealthyShards,proto3" json:"unhealthy_shards,omitempty"` // ascending: those whose copy on this node is down or blocked, or does not have all its data
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RoutedNode) Reset() {
@@ -362,6 +363,13 @@ func (x *RoutedNode) GetHealth() RoutedNodeHealth {
 		return x.Health
 	}
 	return RoutedNodeHealth_ROUTED_NODE_HEALTH_UNSPECIFIED
+}
+
+func (x *RoutedNode) GetUnhealthyShards() []uint32 {
+	if x != nil {
+		return x.UnhealthyShards
+	}
+	return nil
 }
 
 // ShardRoute is the location of a shard. It is a hint: only the database knows whether a copy still leads.
@@ -465,7 +473,7 @@ func (x *ShardRoute) GetCopies() []*RoutedCopy {
 	return nil
 }
 
-// RoutedCopy is a copy of a shard. It is healthy if it is not catching_up, and the health of its node is UP.
+// RoutedCopy is a copy of a shard. It is healthy if it is not catching_up, and its node is UP and does not list it in unhealthy_shards.
 type RoutedCopy struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ReplicaId     uint64                 `protobuf:"varint,1,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
@@ -563,13 +571,14 @@ const file_api_clusterpb_routes_proto_rawDesc = "" +
 	"keyspaceId\x12.\n" +
 	"\x13created_unix_micros\x18\x02 \x01(\x03R\x11createdUnixMicros\x12;\n" +
 	"\tpartition\x18\x03 \x01(\x0e2\x1d.cairn.meta.v1.ShardPartitionR\tpartition\x12\x16\n" +
-	"\x06shards\x18\x04 \x01(\rR\x06shards\"\x97\x01\n" +
+	"\x06shards\x18\x04 \x01(\rR\x06shards\"\xc2\x01\n" +
 	"\n" +
 	"RoutedNode\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
 	"\bendpoint\x18\x03 \x01(\tR\bendpoint\x12:\n" +
-	"\x06health\x18\x04 \x01(\x0e2\".cairn.cluster.v1.RoutedNodeHealthR\x06health\"\x85\x02\n" +
+	"\x06health\x18\x04 \x01(\x0e2\".cairn.cluster.v1.RoutedNodeHealthR\x06health\x12)\n" +
+	"\x10unhealthy_shards\x18\x05 \x03(\rR\x0funhealthyShards\"\x85\x02\n" +
 	"\n" +
 	"ShardRoute\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +

@@ -81,14 +81,16 @@ func (Effect) EnumDescriptor() ([]byte, []int) {
 
 // StorageVitals is the state of the storage of one shard group on one node. See shard.Vitals.
 type StorageVitals struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	Measured      bool                   `protobuf:"varint,2,opt,name=measured,proto3" json:"measured,omitempty"`                                                                    // the storage has reported its vitals; otherwise there are only the node's findings
-	Pools         map[string]*Pool       `protobuf:"bytes,3,rep,name=pools,proto3" json:"pools,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by use, such as "data"
-	Conditions    []*Condition           `protobuf:"bytes,4,rep,name=conditions,proto3" json:"conditions,omitempty"`                                                                 // apply to every copy of the storage
-	Traffic       *Traffic               `protobuf:"bytes,5,opt,name=traffic,proto3" json:"traffic,omitempty"`                                                                       // unset: not measured
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Group            string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Measured         bool                   `protobuf:"varint,2,opt,name=measured,proto3" json:"measured,omitempty"`                                                                    // the storage has reported its vitals; otherwise there are only the node's findings
+	Pools            map[string]*Pool       `protobuf:"bytes,3,rep,name=pools,proto3" json:"pools,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by use, such as "data"
+	Conditions       []*Condition           `protobuf:"bytes,4,rep,name=conditions,proto3" json:"conditions,omitempty"`                                                                 // apply to every copy of the storage
+	Traffic          *Traffic               `protobuf:"bytes,5,opt,name=traffic,proto3" json:"traffic,omitempty"`                                                                       // unset: not measured
+	UnhealthyShards  []uint32               `protobuf:"varint,6,rep,packed,name=unhealthy_shards,json=unhealthyShards,proto3" json:"unhealthy_shards,omitempty"`                        // ascending: those whose copy is down or blocked, or does not have all its data
+	TooManyUnhealthy bool                   `protobuf:"varint,7,opt,name=too_many_unhealthy,json=tooManyUnhealthy,proto3" json:"too_many_unhealthy,omitempty"`                          // replaces that list if it is too long
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *StorageVitals) Reset() {
@@ -154,6 +156,20 @@ func (x *StorageVitals) GetTraffic() *Traffic {
 		return x.Traffic
 	}
 	return nil
+}
+
+func (x *StorageVitals) GetUnhealthyShards() []uint32 {
+	if x != nil {
+		return x.UnhealthyShards
+	}
+	return nil
+}
+
+func (x *StorageVitals) GetTooManyUnhealthy() bool {
+	if x != nil {
+		return x.TooManyUnhealthy
+	}
+	return false
 }
 
 // Pool is a limited amount of space, such as a volume or a machine's memory. Equal IDs on a node are one pool.
@@ -423,7 +439,7 @@ var File_api_metapb_vitals_proto protoreflect.FileDescriptor
 
 const file_api_metapb_vitals_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/metapb/vitals.proto\x12\rcairn.meta.v1\"\xbb\x02\n" +
+	"\x17api/metapb/vitals.proto\x12\rcairn.meta.v1\"\x94\x03\n" +
 	"\rStorageVitals\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1a\n" +
 	"\bmeasured\x18\x02 \x01(\bR\bmeasured\x12=\n" +
@@ -431,7 +447,9 @@ const file_api_metapb_vitals_proto_rawDesc = "" +
 	"\n" +
 	"conditions\x18\x04 \x03(\v2\x18.cairn.meta.v1.ConditionR\n" +
 	"conditions\x120\n" +
-	"\atraffic\x18\x05 \x01(\v2\x16.cairn.meta.v1.TrafficR\atraffic\x1aM\n" +
+	"\atraffic\x18\x05 \x01(\v2\x16.cairn.meta.v1.TrafficR\atraffic\x12)\n" +
+	"\x10unhealthy_shards\x18\x06 \x03(\rR\x0funhealthyShards\x12,\n" +
+	"\x12too_many_unhealthy\x18\a \x01(\bR\x10tooManyUnhealthy\x1aM\n" +
 	"\n" +
 	"PoolsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12)\n" +

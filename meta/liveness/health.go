@@ -40,16 +40,18 @@ func (t *Table) Health(now base.Instant) []*metapb.NodeHealth {
 	return out
 }
 
-// HasProblem reports whether a node is suspect or slow, or has a storage that serves nothing. All nodes need to know
-// that; the health of other nodes matters only to schedulers and operators.
+// HasProblem reports whether a node is suspect or slow, or has copies that serve nothing. All nodes need to know that;
+// the health of other nodes matters only to schedulers and operators.
 func HasProblem(h *metapb.NodeHealth) bool {
-	return h.SuspectedMicros > 0 || h.Slow != "" || slices.ContainsFunc(h.Load.GetStorages(), ServesNothing)
+	hasUnhealthyCopies := func(s *metapb.StorageVitals) bool { return len(s.UnhealthyShards) > 0 || ServesNothing(s) }
+	return h.SuspectedMicros > 0 || h.Slow != "" || slices.ContainsFunc(h.Load.GetStorages(), hasUnhealthyCopies)
 }
 
-// ServesNothing reports whether a storage has a condition that keeps all its copies from serving requests.
+// ServesNothing reports whether clients should avoid all copies of a storage. Either a condition keeps all of them from
+// serving requests, or too many are unhealthy to list them.
 func ServesNothing(storage *metapb.StorageVitals) bool {
 	stopsRequests := func(c *metapb.Condition) bool { return c.Effect >= metapb.Effect_EFFECT_BLOCKED }
-	return slices.ContainsFunc(storage.Conditions, stopsRequests)
+	return storage.TooManyUnhealthy || slices.ContainsFunc(storage.Conditions, stopsRequests)
 }
 
 // explain tells an operator why the node is in its state.

@@ -21,6 +21,11 @@ func routedNodes(members Members, group string) (nodes []*clusterpb.RoutedNode) 
 			continue
 		}
 		n.Address = record.Address
+		for _, storage := range reportOf[record.NodeId].GetLoad().GetStorages() {
+			if storage.Group == group {
+				n.UnhealthyShards = storage.UnhealthyShards
+			}
+		}
 		for _, agent := range record.Agents {
 			if agent.Group == group {
 				n.Endpoint = agent.Endpoint

@@ -20,9 +20,10 @@ type conditions struct {
 	copy *copyState
 
 	// copy.mu guards these fields.
-	current  []*metapb.Condition // those that can affect a decision; replaced, and never modified
-	progress progress
-	polling  bool // a call of poll is scheduled
+	current   []*metapb.Condition // those that can affect a decision; replaced, and never modified
+	progress  progress
+	unhealthy bool // the copy is in the list of its group
+	polling   bool // a call of poll is scheduled
 
 	checked   shard.Conditions // what the latest Check has found, beyond the conditions of the status
 	checkedAt time.Time
@@ -36,6 +37,9 @@ func (cs *conditions) update() {
 	previous := cs.current
 	cs.current = decisive(cs.collect(refusal))
 	cs.progress.mark(cs.current, time.Now())
+	if c.group != nil {
+		cs.setUnhealthy(c.isUnhealthy(cs.current))
+	}
 	same := func(a, b *metapb.Condition) bool {
 		return a.Kind == b.Kind && a.Effect == b.Effect && a.Progressing == b.Progressing
 	}
@@ -46,6 +50,15 @@ func (cs *conditions) update() {
 	if !cs.polling && (refusal != "" || len(cs.checked) > 0 || slices.ContainsFunc(cs.current, isWork)) {
 		cs.polling = true
 		time.AfterFunc(vitalsInterval, func() { c.host.spawn(cs.poll) })
+	}
+}
+
+// setUnhealthy changes the group's list only if the copy's health has changed. So the copy of a dropped group does not
+// remove the entry of its namesake. copy.mu is held.
+func (cs *conditions) setUnhealthy(unhealthy bool) {
+	if unhealthy != cs.unhealthy {
+		cs.unhealthy = unhealthy
+		cs.copy.group.unhealthy.set(cs.copy.shard, unhealthy)
 	}
 }
 

@@ -192,7 +192,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	// A text that disappears and returns is no new event.
 	st.Divergence.SetAside = cmp.Or(st.Divergence.SetAside, old.Divergence.SetAside)
 	st.Conditions = c.prober.addCondition(st.Conditions)
-	c.status, c.statusAt = st, requestedAt
+	c.status, c.statusAt, c.hasStatus = st, requestedAt, true
 	c.started = c.started && !failed
 	mustLeave := c.inSync.onStatus()
 	mustProbe := c.prober.onStatus()

@@ -65,6 +65,7 @@
 //	state*.go          what the features of a copy share; capability.go checks what its storage can do
 //	kept.go            sets a copy aside, and salvages its keys
 //	host*.go           the store, the index, the policies, and how long to wait for an unresponsive leader
+//	unhealthy.go       the copies that clients should avoid
 //	group.go           the storage of a shard group; group_progress.go limits its slow calls
 //
 // To add a feature, write a struct that holds its state and the features that it needs, and add it to newLocalCopy. If

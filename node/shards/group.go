@@ -45,6 +45,7 @@ type localGroup struct {
 	peers     peerStorages
 	port      ownPort
 	leadCalls leadCalls
+	unhealthy unhealthyCopies
 
 	backupSlots, listingSlots *semaphore.Weighted // limit the concurrent calls of shard.Archiver
 }

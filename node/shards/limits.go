@@ -39,6 +39,8 @@ const (
 	// agentRestartTime is how long a new copy waits for a detached agent before the node refuses the copy. It is
 	// generous because a refusal discards what was copied, and excludes the node for minutes.
 	agentRestartTime = 20 * time.Second
+	// maxUnhealthyCopies limits the copies that a heartbeat lists for one storage, to a few kilobytes.
+	maxUnhealthyCopies = 1000
 	// maxCopyWarnings limits the warnings about one group in a node's status, because all copies may share a fault.
 	maxCopyWarnings = 10 // varies in [1, 10]
 	// monitorInterval is the interval at which a storage's rate of copying adapts. The status of its active copies is

@@ -107,7 +107,7 @@ func (e *registration) retire() {
 	c.removed, c.started = false, false
 	c.core = leadership.Copy{}
 	c.member.forget()
-	c.status = shard.Status{}
+	c.status, c.hasStatus = shard.Status{}, false
 	c.failures = failures{}
 	if e.registry.copies[c.id] == c {
 		if _, replaced := c.host.store.State(c.id); replaced {

@@ -145,7 +145,9 @@ func (s *Shards) TransferProgress(d *metapb.RangeDescriptor) (sent, total uint64
 func (s *Shards) AddLoad(l *metapb.NodeLoad) {
 	l.Bytes += uint64(s.host.bytes.Load())
 	for _, g := range s.host.groups {
-		l.Storages = append(l.Storages, g.vitals.latest())
+		vitals := g.vitals.latest()
+		g.unhealthy.addTo(vitals)
+		l.Storages = append(l.Storages, vitals)
 	}
 	for _, m := range s.monitors {
 		l.CopyingSlowed = cmp.Or(l.CopyingSlowed, m.rate.overloadReason())

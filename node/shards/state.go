@@ -47,6 +47,7 @@ type copyState struct {
 	retired    bool         // its data is deleted, and a new replica gets a new localCopy
 	waitReason string       // why the latest step could not complete, or ""
 	status     shard.Status // the latest status that the storage has reported
+	hasStatus  bool         // status describes the present data
 	statusAt   time.Time    // when that status was requested
 	started    bool         // Follow or Lead has succeeded, and the storage has reported no failure since
 	paused     *bool        // the value last passed to SetPaused; nil before the first call
