@@ -1213,6 +1213,7 @@ type ShardRaft struct {
 	Cluster       uint64                 `protobuf:"varint,1,opt,name=cluster,proto3" json:"cluster,omitempty"`   // see shard.Identity
 	Survivor      uint64                 `protobuf:"varint,2,opt,name=survivor,proto3" json:"survivor,omitempty"` // the member that has founded the cluster from its data, in a recovery
 	Adopted       bool                   `protobuf:"varint,3,opt,name=adopted,proto3" json:"adopted,omitempty"`   // a rediscovery has found the cluster running
+	Empty         bool                   `protobuf:"varint,4,opt,name=empty,proto3" json:"empty,omitempty"`       // the survivor was known to have no log when it was chosen, so it may start without one
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1264,6 +1265,13 @@ func (x *ShardRaft) GetSurvivor() uint64 {
 func (x *ShardRaft) GetAdopted() bool {
 	if x != nil {
 		return x.Adopted
+	}
+	return false
+}
+
+func (x *ShardRaft) GetEmpty() bool {
+	if x != nil {
+		return x.Empty
 	}
 	return false
 }
@@ -5382,11 +5390,12 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x06origin\x18\x19 \x01(\v2\x17.cairn.meta.v1.ShardCutR\x06origin\x12\x1c\n" +
 	"\tunsettled\x18\x1a \x01(\bR\tunsettled\x12A\n" +
 	"\vrediscovery\x18( \x01(\v2\x1f.cairn.meta.v1.ShardRediscoveryR\vrediscovery\x12,\n" +
-	"\x04raft\x18) \x01(\v2\x18.cairn.meta.v1.ShardRaftR\x04raft\"[\n" +
+	"\x04raft\x18) \x01(\v2\x18.cairn.meta.v1.ShardRaftR\x04raft\"q\n" +
 	"\tShardRaft\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\x04R\acluster\x12\x1a\n" +
 	"\bsurvivor\x18\x02 \x01(\x04R\bsurvivor\x12\x18\n" +
-	"\aadopted\x18\x03 \x01(\bR\aadopted\",\n" +
+	"\aadopted\x18\x03 \x01(\bR\aadopted\x12\x14\n" +
+	"\x05empty\x18\x04 \x01(\bR\x05empty\",\n" +
 	"\x10ShardRediscovery\x12\x18\n" +
 	"\ahistory\x18\x01 \x01(\x04R\ahistory\"\xca\x01\n" +
 	"\n" +

@@ -3530,6 +3530,7 @@ type RecoverMembers struct {
 	Survivor      uint64                 `protobuf:"varint,1,opt,name=survivor,proto3" json:"survivor,omitempty"` // a replica
 	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	Recovery      uint64                 `protobuf:"varint,3,opt,name=recovery,proto3" json:"recovery,omitempty"`
+	Empty         bool                   `protobuf:"varint,4,opt,name=empty,proto3" json:"empty,omitempty"` // see ShardRaft.empty
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3583,6 +3584,13 @@ func (x *RecoverMembers) GetRecovery() uint64 {
 		return x.Recovery
 	}
 	return 0
+}
+
+func (x *RecoverMembers) GetEmpty() bool {
+	if x != nil {
+		return x.Empty
+	}
+	return false
 }
 
 // RaiseFloor raises the floor of an asynchronous shard. It has no effect unless the epoch is open, and the position is above the present floor.
@@ -4900,11 +4908,12 @@ const file_internal_kvpb_command_proto_rawDesc = "" +
 	"\arecover\x18\r \x01(\v2\x1b.cairn.kv.v1.RecoverMembersR\arecoverB\t\n" +
 	"\a_pausedB\x0e\n" +
 	"\f_accept_lossB\b\n" +
-	"\x06_shard\"^\n" +
+	"\x06_shard\"t\n" +
 	"\x0eRecoverMembers\x12\x1a\n" +
 	"\bsurvivor\x18\x01 \x01(\x04R\bsurvivor\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x1a\n" +
-	"\brecovery\x18\x03 \x01(\x04R\brecovery\"\x8c\x01\n" +
+	"\brecovery\x18\x03 \x01(\x04R\brecovery\x12\x14\n" +
+	"\x05empty\x18\x04 \x01(\bR\x05empty\"\x8c\x01\n" +
 	"\n" +
 	"RaiseFloor\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x128\n" +

@@ -184,6 +184,9 @@ func (p *pass) changeMembers(c *kvpb.ChangeShard) (cmdResult, error) {
 		if err != nil {
 			return refused(fmt.Errorf("%s: %w", p.id, err))
 		}
+		if r.Empty {
+			desc.AllowEmptySurvivor(next)
+		}
 		p.desc = next
 	}
 	return cmdResult{response: &kvpb.ChangeShardResponse{Descriptor_: p.desc}}, nil

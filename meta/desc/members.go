@@ -64,6 +64,14 @@ func RecoverMembers(d *metapb.RangeDescriptor, survivor base.ReplicaID) (*metapb
 	return next, nil
 }
 
+// AllowEmptySurvivor modifies the result of a recovery, so that its survivor may continue without a log. It does
+// nothing unless the shard's database elects its own leaders.
+func AllowEmptySurvivor(d *metapb.RangeDescriptor) {
+	if origin := d.Shard.GetRaft(); origin != nil {
+		origin.Empty = true
+	}
+}
+
 // renew gives a replica of d a new member ID. It modifies both.
 func renew(d *metapb.RangeDescriptor, r *metapb.Replica) {
 	r.MemberId = d.NextReplicaId

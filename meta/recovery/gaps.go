@@ -113,6 +113,7 @@ func (p *planner) createShard(old *metapb.RangeDescriptor) (*clusterpb.Step, err
 	if err != nil {
 		return nil, err
 	}
+	desc.AllowEmptySurvivor(next)
 	step := &clusterpb.Step{NodeId: hosts[i].NodeId, Descriptor_: next, Ancestor: shardOf(from)}
 	for _, r := range p.inTheWay(hosts[i], old) {
 		if err := p.checkSuperseded(r); err != nil {

@@ -321,6 +321,9 @@ func (p *planner) planKeyspace(ranges []*candidate) ([]*clusterpb.Step, error) {
 		if err != nil {
 			return nil, err
 		}
+		if held := c.best.Copy; held != nil && !held.Whole {
+			desc.AllowEmptySurvivor(next)
+		}
 		step := &clusterpb.Step{NodeId: uint64(c.node), Descriptor_: next, Source: c.best, Survivors: c.survivors}
 		step.LastTerm, step.LastIndex = c.latest.LastTerm, c.latest.LastIndex
 		c.describeCopies(step)

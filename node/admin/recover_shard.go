@@ -33,8 +33,9 @@ func (s *Cluster) recoverMembers(
 			return nil, err
 		}
 		if !mayElect || time.Now().After(deadline) {
-			survivor := base.NodeID(recovery.Forecast(st).NodeId)
-			return s.node.Parts().Keyspaces.RecoverMembers(ctx, st.Descriptor_, survivor)
+			step := recovery.Forecast(st)
+			survivor, isEmpty := base.NodeID(step.NodeId), !step.Source.GetCopy().GetWhole()
+			return s.node.Parts().Keyspaces.RecoverMembers(ctx, st.Descriptor_, survivor, isEmpty)
 		}
 		select {
 		case <-time.After(electionPoll):

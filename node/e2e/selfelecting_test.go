@@ -72,7 +72,9 @@ func (c *probed) addMachine() {
 	p.start()
 }
 
-func (c *probed) ledger() raftprobe.Ledger { return raftprobe.Ledger(filepath.Join(c.shared, "ledger")) }
+func (c *probed) ledger() raftprobe.Ledger {
+	return raftprobe.Ledger(filepath.Join(c.shared, "ledger"))
+}
 
 // placeGroup creates the group on the first nodes, lets db1 lead, and writes to it.
 func (c *probed) placeGroup(copies int, flags string) {
@@ -190,6 +192,13 @@ func (c *probed) dropGroup() {
 // recoverFrom gives up all nodes but one with cairn recover.
 func (c *probed) recoverFrom(survivor *proc) {
 	c.t.Helper()
+	c.applyRecovery(survivor)
+	survivor.start()
+}
+
+// applyRecovery is like recoverFrom, but leaves the survivor's node stopped.
+func (c *probed) applyRecovery(survivor *proc) {
+	c.t.Helper()
 	var lost []string
 	for _, p := range c.procs {
 		if p != survivor {
@@ -202,7 +211,6 @@ func (c *probed) recoverFrom(survivor *proc) {
 	survivor.kill()
 	_, err := run(time.Minute, "recover", "apply", plan, "--store", survivor.store)
 	mustDo(c.t, err)
-	survivor.start()
 }
 
 func TestSelfElectingCopyThatIsLostGetsNewID(t *testing.T) {
@@ -304,7 +312,7 @@ func TestSelfElectingShardRecoversAndKeepsDataOfFormerMember(t *testing.T) {
 	c.loseDataOf(0)
 	c.agents[1].start()
 	c.wantWrites("without a majority", false)
-	c.awaitOutput(`(?s)db2 .*exit 0`, "shard recover orders/0 --dry-run")
+	c.awaitOutput(`(?s)db2 .*the copy on db3 has not answered.*exit 0`, "shard recover orders/0 --dry-run")
 	c.wantWrites("after a dry run", false)
 	c.must(recoverShard)
 	c.wantService("after the recovery")
@@ -343,6 +351,35 @@ func TestSelfElectingGroupSurvivesRecoveryOfCluster(t *testing.T) {
 	c.awaitHealth(2)
 	c.agents[0].kill()
 	c.wantService("without the survivor")
+}
+
+// The survivor's machine restarts without the volume of its database, after the plan has chosen that data.
+func TestSelfElectingSurvivorWaitsForItsVolume(t *testing.T) {
+	c := startSelfElecting(t, 3, 3)
+	c.applyRecovery(c.procs[0])
+	c.agents[0].kill()
+	mustDo(t, os.Rename(c.dataOf(0), c.dataOf(0)+".late"))
+	c.agents[0].start()
+	c.procs[0].start()
+	c.awaitOutput("the database has no log of it", "shard show orders/0")
+
+	c.agents[0].kill()
+	mustDo(t, os.RemoveAll(c.dataOf(0)))
+	mustDo(t, os.Rename(c.dataOf(0)+".late", c.dataOf(0)))
+	c.agents[0].start()
+	c.awaitOutput(`orders/0 +led +db1`, "shard ls orders")
+	c.copies = c.copies[:1]
+	c.connect()
+	c.wantService("with the volume")
+}
+
+func TestSelfElectingShardWithoutAnyDataRestartsEmpty(t *testing.T) {
+	c := startSelfElecting(t, 3, 3)
+	c.loseDataOf(0, 1, 2)
+	c.awaitOutput("(?s)ALL DATA LOST.*exit 0", recoverShard)
+	c.acked = nil
+	c.wantService("after the recovery")
+	c.awaitHealth(2)
 }
 
 func TestSelfElectingMembersFollowNewAddresses(t *testing.T) {

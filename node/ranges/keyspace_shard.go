@@ -68,15 +68,17 @@ func (m *Keyspaces) PromoteShard(
 }
 
 // RecoverMembers lets the copy on a node found a new Raft cluster for a shard whose database elects its own leaders. d
-// is the descriptor by which the caller has chosen that node. RecoverMembers returns the descriptor afterwards.
+// is the descriptor by which the caller has chosen that node. isEmpty allows that copy to have no log. RecoverMembers
+// returns the descriptor afterwards.
 func (m *Keyspaces) RecoverMembers(
-	ctx context.Context, d *metapb.RangeDescriptor, survivor base.NodeID,
+	ctx context.Context, d *metapb.RangeDescriptor, survivor base.NodeID, isEmpty bool,
 ) (*metapb.RangeDescriptor, error) {
 	cmd := &kvpb.Command{Body: &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{
 		Recover: &kvpb.RecoverMembers{
 			Survivor: desc.ReplicaOn(d, survivor).GetReplicaId(),
 			Epoch:    d.ShardLeader.GetEpoch(),
 			Recovery: d.Recovery,
+			Empty:    isEmpty,
 		},
 	}}}
 	resp, err := m.cfg.Cluster.Write(ctx, base.KeyspaceID(d.KeyspaceId), d.Start, cmd)

@@ -99,7 +99,9 @@ type Keyspaces interface {
 	Ranges(ctx context.Context, name string) ([]*clusterpb.IndexedRange, error)
 	Split(ctx context.Context, name string, key []byte, dryRun bool) (left, right *metapb.RangeDescriptor, err error)
 	PromoteShard(context.Context, *metapb.RangeDescriptor, *clusterpb.CopyStatus) (*metapb.RangeDescriptor, error)
-	RecoverMembers(context.Context, *metapb.RangeDescriptor, base.NodeID) (*metapb.RangeDescriptor, error)
+	RecoverMembers(
+		ctx context.Context, d *metapb.RangeDescriptor, survivor base.NodeID, isEmpty bool,
+	) (*metapb.RangeDescriptor, error)
 	ChangeShard(ctx context.Context, req *clusterpb.ChangeShardRequest) (*metapb.RangeDescriptor, error)
 	Merge(ctx context.Context, name string, key []byte, dryRun bool) (*metapb.RangeDescriptor, error)
 }

@@ -70,6 +70,10 @@ func (m *Member) runLocalMember(f Facts) Step {
 		return Step{Action: Discard}
 	case f.hasOwnMember() && f.Running && m.started.equal(args):
 		return Step{}
+	case args.Mode == Recover && f.Local == nil && !f.Descriptor.Shard.Raft.Empty:
+		// The volume may merely be missing. An empty leader would make all other copies give up their data.
+		return Step{Reason: "the recovery has chosen this copy, but the database has no log of it; bring its files " +
+			"back, or choose again with cairn shard recover " + desc.ShardName(f.Descriptor)}
 	}
 	for _, p := range args.Voters {
 		if p.Endpoint == "" {

@@ -27,7 +27,7 @@ import (
 //	                                  leader, the shard runs in term 2, and all members have caught up
 //	elect member=N term=N             the local member learns of a leader; member 0 is none
 //	progress member=N [behind]        a follower catches up, or falls behind
-//	add node=N [at=N] | swap in=N out=N | leave-joint | remove id=N | recover survivor=N | renew member=N
+//	add node=N [at=N] | swap in=N out=N | leave-joint | remove id=N | recover survivor=N [empty] | renew member=N
 //	                                  the range changes; a new node may have the endpoint of another
 //	lose [damaged] | restore | crash-in-start | storage [error]
 //	                                  something happens to the local storage
@@ -85,6 +85,9 @@ func (s *story) do(t *testing.T, cmd *datadriven.TestData) {
 		change(desc.RemoveVoter(f.Descriptor, replica("id")))
 	case "recover":
 		change(desc.RecoverMembers(f.Descriptor, replica("survivor")))
+		if cmd.HasArg("empty") {
+			desc.AllowEmptySurvivor(f.Descriptor)
+		}
 	case "renew":
 		f.Descriptor = desc.RenewMember(f.Descriptor, number("member"))
 	case "retire":
