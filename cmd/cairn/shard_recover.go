@@ -21,6 +21,7 @@ type shardRecoveryView struct {
 	Node       uint64         `json:"node"` // with the best copy; 0: no node has reported one
 	Candidates []survivorView `json:"candidates"`
 	Loss       string         `json:"loss"`
+	Silent     []uint64       `json:"silent,omitempty"` // the nodes whose copies have not answered
 }
 
 func newShardRecover(e cli.Env) *cobra.Command {
@@ -91,6 +92,7 @@ func (p printer) shardRecovery(st *clusterpb.ShardStatus, result string) error {
 		Node:       step.NodeId,
 		Candidates: toSurvivorViews(step),
 		Loss:       describeLoss(step),
+		Silent:     silentNodes(st),
 	}
 	if !step.Source.GetCopy().GetWhole() && d.Shard.GetOrigin() != nil {
 		v.Node, v.Loss = 0, "unknown: no copy is complete, but a node may have data of an earlier shard"
@@ -103,8 +105,23 @@ func (p printer) shardRecovery(st *clusterpb.ShardStatus, result string) error {
 	if v.Node == 0 {
 		fmt.Fprintf(p.Writer, "\nloss: %s\n", v.Loss)
 	}
+	for _, node := range v.Silent {
+		fmt.Fprintf(p.Writer, "\nwarning: the copy on %s has not answered, and may have later writes\n",
+			p.nodes.Name(node))
+	}
 	if result != "" {
 		fmt.Fprintf(p.Writer, "\n%s\n", result)
 	}
 	return nil
+}
+
+// silentNodes returns the nodes that should have data of a shard, but have not reported it.
+func silentNodes(st *clusterpb.ShardStatus) (nodes []uint64) {
+	for _, r := range st.Descriptor_.Replicas {
+		isOnNode := func(c *clusterpb.CopyStatus) bool { return c.NodeId == r.NodeId }
+		if !slices.ContainsFunc(st.Copies, isOnNode) && r.Kind != desc.Witness {
+			nodes = append(nodes, r.NodeId)
+		}
+	}
+	return nodes
 }
