@@ -145,7 +145,7 @@ func (s *raftStorage) stepDown(ctx context.Context, d *metapb.RangeDescriptor, s
 
 // describeMember translates the status of a member. d may be nil.
 //
-// Positions in the present cluster count its recoveries, like epochs. So they exceed all positions in former clusters.
+// A position counts the recoveries before its cluster, like an epoch. So it exceeds all positions in earlier clusters.
 func describeMember(st *shard.RaftStatus, d *metapb.RangeDescriptor) shard.Status {
 	const termBits = 40 // as in shard.Epoch
 	out := shard.Status{
@@ -161,7 +161,13 @@ func describeMember(st *shard.RaftStatus, d *metapb.RangeDescriptor) shard.Statu
 	}
 	out.Held.Position = shard.Position{Epoch: shard.Epoch(st.LastTerm), Offset: st.LastIndex}
 	out.Held.Whole = st.LastIndex > 0
-	if d == nil || st.Cluster != desc.RaftCluster(d) {
+	if d == nil {
+		return out
+	}
+	if st.Cluster != desc.RaftCluster(d) {
+		if earlier := desc.RecoveriesBefore(base.ReplicaID(st.Member)); out.Held.Whole && earlier < d.Recovery {
+			out.Held.Position.Epoch |= shard.Epoch(earlier << termBits)
+		}
 		return out
 	}
 	if out.Held.Whole {
