@@ -27,9 +27,6 @@ func TestFaults(t *testing.T) {
 		Create: []string{"--replication", "self-electing"},
 		Pause:  100 * time.Millisecond, // each number costs a request in each read
 		Select: "^[a-z-]+/leader$",
-		Limits: map[string]string{
-			"hang-disk/leader": "hashicorp/raft sends heartbeats while its log hangs; see known-problems.md",
-		},
 		Embedded: func(m faulttest.Machine, n faulttest.Node) ([]string, error) {
 			return []string{
 				program, "serve", "--dir", m.Dir, "--listen", m.IP + ":7500", "--group", faulttest.Group, "--insecure",

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"time"
 
 	"github.com/hashicorp/raft"
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
@@ -33,6 +34,18 @@ type Member struct {
 	FSM       FSM
 	Transport *Transport
 	log       *raftboltdb.BoltStore
+}
+
+// watchedLog tells a member's transport how long a write has been running.
+type watchedLog struct {
+	raft.LogStore
+	transport *Transport
+}
+
+func (l watchedLog) StoreLogs(entries []*raft.Log) error {
+	l.transport.writingSince.Store(new(time.Now()))
+	defer l.transport.writingSince.Store(nil)
+	return l.LogStore.StoreLogs(entries)
 }
 
 // Create stores a new member, and runs it. Without voters, the member waits for a leader. Otherwise it founds a cluster
@@ -88,7 +101,7 @@ func (h *Host) Run(shard uint32) error {
 		return errors.Join(err, log.Close())
 	}
 	m.Transport = newTransport(m.Name, h.config.Logger)
-	m.Raft, err = raft.NewRaft(h.configOf(m.Name), m.FSM, log, log, snapshots, m.Transport)
+	m.Raft, err = raft.NewRaft(h.configOf(m.Name), m.FSM, watchedLog{log, m.Transport}, log, snapshots, m.Transport)
 	if err != nil {
 		return errors.Join(err, m.Transport.Close(), log.Close())
 	}

@@ -20,6 +20,8 @@ const (
 	accepted   = "+" // an HTTP error starts with another byte
 	// rpcTimeout is the time after which a silent follower no longer counts as caught up.
 	rpcTimeout = 2 * time.Second
+	// hungTimeout is how long a write to the log may take before the leader gives way. It outlasts a busy disk.
+	hungTimeout = 3 * time.Second
 )
 
 // Transport carries the messages of one member. It also follows the progress of the followers, which hashicorp/raft
@@ -31,6 +33,8 @@ type Transport struct {
 
 	stream   *stream
 	caughtUp sync.Map // from raft.ServerID to the term in which that follower has caught up, or 0
+
+	writingSince atomic.Pointer[time.Time] // nil unless the member is writing to its log
 }
 
 // stream is the raft.StreamLayer of a Transport.
@@ -72,6 +76,10 @@ func (t *Transport) CaughtUp(id raft.ServerID, term uint64) bool {
 func (t *Transport) AppendEntries(
 	id raft.ServerID, to raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
 ) error {
+	// The library would keep sending heartbeats, so that no follower would ever start an election.
+	if since := t.writingSince.Load(); since != nil && time.Since(*since) > hungTimeout {
+		return fmt.Errorf("the disk has not completed a write for %s", hungTimeout)
+	}
 	err := t.NetworkTransport.AppendEntries(id, to, req, resp)
 	end := req.PrevLogEntry + uint64(len(req.Entries))
 	if err == nil && end == 0 { // a heartbeat says nothing about the log
