@@ -83,7 +83,26 @@ func (m *Member) whyMemberMustStay(f Facts, p Progress) string {
 	if p.Voter && p.CaughtUp && awaitsSuccessor {
 		return fmt.Sprintf("member %d stays until its successor has caught up", p.Member)
 	}
+	if p.Voter && p.CaughtUp && f.lacksVotersWithout(p) {
+		return fmt.Sprintf("member %d stays, because fewer than half of the wanted voters would remain", p.Member)
+	}
 	return f.Local.checkQuorumWithout(p.Member)
+}
+
+// lacksVotersWithout reports whether removing a voter would leave fewer than half as many as the descriptor lists.
+func (f *Facts) lacksVotersWithout(leaving Progress) bool {
+	wanted, remaining := 0, 0
+	for _, r := range f.Descriptor.Replicas {
+		if shouldVote(r) {
+			wanted++
+		}
+	}
+	for _, p := range f.Local.Members {
+		if p.Voter && p.Member != leaving.Member {
+			remaining++
+		}
+	}
+	return 2*remaining < wanted
 }
 
 // checkQuorumWithout returns why the leader depends on a member, or "" if a majority of the other voters has caught up.
