@@ -10,7 +10,9 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
@@ -27,7 +29,7 @@ const (
 	routeShard, routeLeaderNode      = 1, 6
 )
 
-// smallNodeLeaders is enough for a median, and takes a few seconds to move.
+// smallNodeLeaders is enough for a median. The balancer may add some more before it stops.
 const smallNodeLeaders = 20
 
 // followers are clients of the stream of routes, each with its own connection. They share the machine with the nodes,
@@ -35,6 +37,7 @@ const smallNodeLeaders = 20
 type followers struct {
 	count    int64
 	maps     atomic.Int64 // followers that have their first map
+	retries  atomic.Int64 // streams that were refused
 	mapBytes atomic.Int64 // of all first maps
 	messages atomic.Int64 // later responses that have routes
 	failure  atomic.Pointer[error]
@@ -80,6 +83,7 @@ func (m *cairnManager) routes(ctx context.Context, out *report.Block) error {
 	out.Add("first map, kB", float64(f.mapBytes.Load())/float64(f.count)/1000)
 	out.Add("all first maps, s", time.Since(start).Seconds())
 	out.Add("all first maps, CPU s", cpu[0])
+	out.Add("all first maps, retries", float64(f.retries.Load()))
 	after, err := m.idleUsage(ctx, served)
 	if err != nil {
 		return err
@@ -105,25 +109,19 @@ func (m *cairnManager) killSmallNode(ctx context.Context, f *followers, out *rep
 	if err := db.startNode(small); err != nil {
 		return err
 	}
-	ids := db.ledBy(0)
-	ids = ids[:min(len(ids), smallNodeLeaders)]
-	for _, id := range ids {
-		copies := db.routes.Route(id).Copies
-		nodes := fmt.Sprintf("%s,%d,%d", nodeName(small), copies[0].Node, copies[1].Node)
-		err := load.Poll(ctx, time.Second, time.Minute, func(ctx context.Context) error { // the node may be joining
-			name := fmt.Sprint(shardGroup, "/", id)
-			return m.cli(ctx, "shard", "move", name, "--to", nodes, "--leader", nodeName(small), "--wait")
-		})
-		if err != nil {
-			return err
-		}
-	}
-	if err := await(ctx, "the new node to lead", func() bool { return len(db.ledBy(small)) >= len(ids) }); err != nil {
+	if err := m.cli(ctx, "policy", "set", "balance=on"); err != nil {
 		return err
 	}
-	if err := load.Sleep(ctx, warmup); err != nil { // the followers must not mistake a previous leader for a successor
+	err := await(ctx, "the new node to lead", func() bool { return len(db.ledBy(small)) >= smallNodeLeaders })
+	if err = errors.Join(err, m.cli(ctx, "policy", "set", "balance=off")); err != nil {
 		return err
 	}
+	// The moves in progress must end, so that the followers do not mistake a previous leader for a successor.
+	if err := load.Sleep(ctx, 2*warmup); err != nil {
+		return err
+	}
+	ids := db.ledBy(small)
+	out.Add("small node, failovers", float64(len(ids)))
 	for _, id := range ids {
 		f.former[id].Store(db.routes.Route(id).Leader.Node)
 	}
@@ -242,6 +240,17 @@ func (f *followers) follow(ctx context.Context, address string) error {
 		return err
 	}
 	defer conn.Close()
+	for hasMap := false; ; {
+		// A node that is busy with the other first maps may refuse a stream. Any client would try again.
+		if err := f.receive(ctx, conn, &hasMap); status.Code(err) != codes.Unavailable || hasMap {
+			return err
+		}
+		f.retries.Add(1)
+	}
+}
+
+// receive reads one stream until it ends. It sets hasMap when the first map is complete.
+func (f *followers) receive(ctx context.Context, conn *grpc.ClientConn, hasMap *bool) error {
 	stream, err := clusterpb.NewClusterClient(conn).WatchRoutes(ctx,
 		&clusterpb.WatchRoutesRequest{Group: shardGroup}, grpc.ForceCodec(scanningCodec{}))
 	if err != nil {
@@ -249,15 +258,15 @@ func (f *followers) follow(ctx context.Context, address string) error {
 	}
 	isInformed := make([]bool, len(f.former))
 	var learned []uint64 // in the present update
-	for hasMap := false; ; {
+	for {
 		var isComplete, hasRoutes bool
 		err := stream.RecvMsg(func(response []byte) {
-			if !hasMap {
+			if !*hasMap {
 				f.mapBytes.Add(int64(len(response)))
 			}
 			scan(response, func(field protowire.Number, _ uint64, route []byte) {
 				isComplete = isComplete || field == responseComplete
-				if field != responseRoutes || !hasMap {
+				if field != responseRoutes || !*hasMap {
 					return
 				}
 				hasRoutes = true
@@ -276,8 +285,8 @@ func (f *followers) follow(ctx context.Context, address string) error {
 		if !isComplete {
 			continue
 		}
-		if !hasMap {
-			hasMap = true
+		if !*hasMap {
+			*hasMap = true
 			f.maps.Add(1)
 		}
 		for _, id := range learned {
