@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/recovery"
+	"github.com/cairndb/cairn/meta/shards/selfelecting"
 )
 
 // shardRecoveryView is the output of cairn shard recover. Scripts rely on its JSON: fields may only be added.
@@ -69,6 +70,9 @@ If the Cairn nodes of most copies are lost too, use cairn recover.`,
 		case *dry && slices.ContainsFunc(st.Copies, (*clusterpb.CopyStatus).GetServes):
 			return fmt.Errorf("%s has a leader, so it needs no recovery", name)
 		case *dry:
+			if err := checkRecovery(st); err != nil {
+				return err
+			}
 			return out.shardRecovery(st, "")
 		}
 		resp, err := cl.ChangeShard(ctx, &clusterpb.ChangeShardRequest{Group: group, Shard: n, AcceptLoss: new(true)})
@@ -80,6 +84,14 @@ If the Cairn nodes of most copies are lost too, use cairn recover.`,
 	}
 	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
+}
+
+// checkRecovery returns the refusal that the cluster would give to a recovery of a self-electing shard.
+func checkRecovery(st *clusterpb.ShardStatus) (err error) {
+	if desc.ModeOf(st.Descriptor_) == desc.ModeSelfElecting {
+		_, err = selfelecting.CheckRecovery(st)
+	}
+	return err
 }
 
 // shardRecovery prints the copies of a shard as cairn recover plan does, and then the result, if there is one.
