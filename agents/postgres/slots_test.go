@@ -28,7 +28,10 @@ func TestIdleSlotSurvivesRebuildAndDrill(t *testing.T) {
 		m.awaitValue(sqlCountSlots, "1")
 	}
 	for _, m := range c.others(c.healthy()) {
-		c.Cairn("shard", "rebuild", "pg/0", "--wait", "--node", m.Name)
+		c.Await("the rebuild", func() error { // it is refused in a moment in which the other standby lags
+			_, err := c.Try("shard", "rebuild", "pg/0", "--wait", "--node", m.Name)
+			return err
+		})
 	}
 	c.Await("a drill that passes", func() error {
 		_, err := c.Try("drill", "--yes", "--only", "switchover") // it is skipped while a standby lacks the slot

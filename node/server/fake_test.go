@@ -274,6 +274,11 @@ func (n *fakeNode) Ranges(context.Context, string) ([]*clusterpb.IndexedRange, e
 func (n *fakeNode) Split(context.Context, string, []byte, bool) (left, right *metapb.RangeDescriptor, err error) {
 	return nil, nil, n.err
 }
+func (n *fakeNode) RecoverMembers(
+	_ context.Context, d *metapb.RangeDescriptor, _ base.NodeID,
+) (*metapb.RangeDescriptor, error) {
+	return d, nil
+}
 func (n *fakeNode) PromoteShard(
 	_ context.Context, d *metapb.RangeDescriptor, _ *clusterpb.CopyStatus,
 ) (*metapb.RangeDescriptor, error) {

@@ -135,7 +135,7 @@ func status(m *multiraft.Member) shard.RaftStatus {
 		LastTerm:  max(number(stats["last_log_term"]), number(stats["last_snapshot_term"])),
 		Bytes:     m.FSM.Bytes(),
 	}
-	isCandidate := m.State() == raft.Candidate // it may still know the leader of an earlier term
+	isCandidate := m.State() == raft.Candidate                                     // it may still know the leader of an earlier term
 	if _, leader := m.LeaderWithID(); !isCandidate && m.CurrentTerm() == st.Term { // else it may lead a later term
 		st.Leader = number(leader)
 	}

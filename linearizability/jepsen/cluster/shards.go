@@ -78,7 +78,9 @@ func (c Config) hasSpareShard() bool {
 // Repository returns the path of RepositoryDir.
 func (c *Cluster) Repository() string { return filepath.Join(c.Config.Dir, RepositoryDir) }
 
-func (c *Cluster) ledger() raftprobe.Ledger { return raftprobe.Ledger(filepath.Join(c.Config.Dir, "ledger")) }
+func (c *Cluster) ledger() raftprobe.Ledger {
+	return raftprobe.Ledger(filepath.Join(c.Config.Dir, "ledger"))
+}
 
 // addDatabases builds the database, and makes all nodes run it.
 func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
