@@ -275,7 +275,7 @@ func (n *fakeNode) Split(context.Context, string, []byte, bool) (left, right *me
 	return nil, nil, n.err
 }
 func (n *fakeNode) RecoverMembers(
-	_ context.Context, d *metapb.RangeDescriptor, _ base.NodeID,
+	_ context.Context, d *metapb.RangeDescriptor, _ base.NodeID, _ bool,
 ) (*metapb.RangeDescriptor, error) {
 	return d, nil
 }
