@@ -135,8 +135,9 @@ func status(m *multiraft.Member) shard.RaftStatus {
 		LastTerm:  max(number(stats["last_log_term"]), number(stats["last_snapshot_term"])),
 		Bytes:     m.FSM.Bytes(),
 	}
-	isCandidate := m.State() == raft.Candidate                                     // it may still know the leader of an earlier term
-	if _, leader := m.LeaderWithID(); !isCandidate && m.CurrentTerm() == st.Term { // else it may lead a later term
+	// A candidate may still know the leader of an earlier term. If the term has changed, the leader may be a later one.
+	isCandidate := m.State() == raft.Candidate
+	if _, leader := m.LeaderWithID(); !isCandidate && m.CurrentTerm() == st.Term {
 		st.Leader = number(leader)
 	}
 	if m.State() == raft.Shutdown {
