@@ -9,11 +9,6 @@ import (
 // withJitter adds a random part of up to half of d, so that the clients of a failed node do not retry in lockstep.
 func withJitter(d time.Duration) time.Duration { return d + rand.N(d/2+1) }
 
-// shuffle puts addresses in a random order, so that many clients do not choose the same node.
-func shuffle(addrs []string) {
-	rand.Shuffle(len(addrs), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
-}
-
 // pause waits for withJitter(d). It returns early if ctx ends.
 func pause(ctx context.Context, d time.Duration) {
 	timer := time.NewTimer(withJitter(d))

@@ -37,7 +37,10 @@ func TestSizesMatchTutorial(t *testing.T) {
 func TestTutorialQuotesCode(t *testing.T) {
 	words := func(text string) string { return strings.Join(strings.Fields(text), " ") }
 	var code string
-	for _, file := range []string{"db.go", "table.go", "adapter/adapter.go", "cmd/raftkv/main.go", "cluster_test.go"} {
+	files := []string{
+		"db.go", "table.go", "adapter/adapter.go", "cmd/raftkv/main.go", "cluster_test.go", "contract_test.go",
+	}
+	for _, file := range files {
 		code += words(readSource(t, file))
 	}
 	blocks := strings.Split(readSource(t, "../../docs/tutorials/raft.md"), "```go\n")[1:]
