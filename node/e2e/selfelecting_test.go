@@ -20,8 +20,8 @@ import (
 // These tests run linearizability/raftprobe, which elects its own leaders, and panics if Cairn breaks a promise of
 // shard.Raft. modes_test.go has the features that this mode shares with the others.
 
-// probed is a cluster with the shard orders/0, on the nodes db1, db2, … in the zones z1, z2, …. The agent of each node
-// is linearizability/cmd/probe.
+// probed is a cluster with the shard orders/0, on the nodes db1, db2, … in the zones z1, z2, …. The agent of each
+// node is linearizability/cmd/probe.
 type probed struct {
 	*witnessed
 	mode   desc.Mode
