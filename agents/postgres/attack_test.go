@@ -284,7 +284,8 @@ func (a attacker) readHTTP() {
 	paths := []string{"/metrics", "/config/pg", "/api/v1/status?problems=true"}
 	fields := strings.NewReplacer("{name}", "pg", "{group}", "pg", "{shard}", "0", "{range_id}", "1")
 	for path, methods := range api.Paths {
-		if methods.Get != nil && !strings.HasSuffix(path, "/watch") {
+		isEndless := strings.HasSuffix(path, "/watch") || strings.HasSuffix(path, "/routes")
+		if methods.Get != nil && !isEndless {
 			paths = append(paths, fields.Replace(path))
 		}
 	}
@@ -301,14 +302,23 @@ func (a attacker) readHTTP() {
 		a.wantNoSecret(path, resp.Status+"\n"+string(body), cmp.Or(refusals[path], "200 OK"))
 	}
 
-	stream := get("/console/stream", "text/event-stream")
-	defer stream.Body.Close()
-	lines, view := bufio.NewReader(stream.Body), ""
-	for !strings.Contains(view, "db3") || !strings.HasSuffix(view, "event: time\n") { // which ends an update
-		line, err := lines.ReadString('\n')
-		a.Must(err)
-		view += line
+	readStream := func(path string, isEnough func(text string) bool) (text string) {
+		stream := get(path, "text/event-stream")
+		defer stream.Body.Close()
+		for lines := bufio.NewReader(stream.Body); !isEnough(text); {
+			line, err := lines.ReadString('\n')
+			a.Must(err)
+			text += line
+		}
+		return text
 	}
+	routes := readStream("/api/v1/shard-groups/pg/routes", func(text string) bool {
+		return strings.Contains(text, "leader_endpoint")
+	})
+	a.wantNoSecret("the routes", routes, a.target.IP)
+	view := readStream("/console/stream", func(text string) bool {
+		return strings.Contains(text, "db3") && strings.HasSuffix(text, "event: time\n") // which ends an update
+	})
 	a.wantNoSecret("the console", view, `"pg"`)
 }
 
