@@ -7,6 +7,7 @@ import (
 	"io"
 
 	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
 )
 
 // A segment is a sequence of frames, followed by zeros. A frame has a header of 8 bytes, a record, and padding up to a
@@ -112,6 +113,14 @@ func (e *encoder) write(kind uint64, data []byte) error {
 	binary.LittleEndian.PutUint64(frame, header)
 	_, err := e.out.Write(append(frame, make([]byte, padding)...))
 	return err
+}
+
+func (e *encoder) writeMessage(kind uint64, m proto.Message) error {
+	data, err := proto.Marshal(m)
+	if err != nil {
+		return err
+	}
+	return e.write(kind, data)
 }
 
 // message has the first fields of a protocol buffer whose type only etcd's server defines, by their numbers.

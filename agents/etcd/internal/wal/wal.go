@@ -9,11 +9,13 @@ package wal
 import (
 	"bufio"
 	"errors"
+	"hash/crc32"
 	"io"
 	"math"
 	"os"
 	"path/filepath"
 	"strings"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
@@ -124,6 +126,39 @@ func (s *Summary) add(r record) error {
 
 // The directories in which etcd keeps its log, and its snapshots together with its database.
 const logDir, snapDir = "wal", "snap"
+
+const (
+	databaseFile = snapDir + "/db"
+	// lockTimeout limits the wait for the lock of the database, which only a running etcd holds.
+	lockTimeout = time.Second
+)
+
+// The fields of etcd's snappb.Snapshot, which is the content of a snapshot's file.
+const snapshotCRCField, snapshotDataField = 1, 2
+
+// forEachSnapshot reads the snapshots of a member. Like etcd, it skips a damaged one.
+func forEachSnapshot(dir string, f func(file string, s *raftpb.Snapshot) error) error {
+	files, err := filesWithSuffix(filepath.Join(dir, snapDir), ".snap")
+	if err != nil {
+		return err
+	}
+	for _, file := range files {
+		content, err := os.ReadFile(file)
+		if err != nil {
+			return err
+		}
+		m, err := parseMessage(content)
+		data, s := m.bytes[snapshotDataField], new(raftpb.Snapshot)
+		isIntact := err == nil && uint64(crc32.Checksum(data, castagnoli)) == m.numbers[snapshotCRCField]
+		if !isIntact || proto.Unmarshal(data, s) != nil {
+			continue
+		}
+		if err := f(file, s); err != nil {
+			return err
+		}
+	}
+	return nil
+}
 
 // segments returns the files of a log, from the oldest to the newest.
 func segments(dir string) ([]string, error) { return filesWithSuffix(dir, ".wal") }

@@ -60,10 +60,7 @@ func (m *member) cut(name string) {
 	m.write(kindMetadata, &pb.Metadata{NodeID: proto.Uint64(7)})
 }
 
-func (m *member) write(kind uint64, msg proto.Message) {
-	data, err := proto.Marshal(msg)
-	m.must(errors.Join(err, m.encoder.write(kind, data)))
-}
+func (m *member) write(kind uint64, msg proto.Message) { m.must(m.encoder.writeMessage(kind, msg)) }
 
 func (m *member) append(index, term uint64) {
 	m.write(kindEntry, &raftpb.Entry{Index: &index, Term: &term, Data: []byte("value")})
@@ -156,7 +153,7 @@ func FuzzRecords(f *testing.F) {
 		if err != nil {
 			return
 		}
-		_ = errors.Join(new(Summary).add(r), (&rewriter{members: map[uint64]bool{}}).observe(r)) // neither may panic
+		_ = errors.Join(new(Summary).add(r), (&recovery{members: map[uint64]bool{}}).observe(r)) // neither may panic
 		var frame bytes.Buffer
 		_ = (&encoder{out: &frame}).write(r.kind, r.data)
 		again, err := (&decoder{in: &frame}).next()
