@@ -35,12 +35,13 @@ func (s *Storage) AddLearner(ctx context.Context, id shard.ID, p shard.Peer) err
 	if err != nil {
 		return err
 	}
+	a, _ := addressOf(id, p.Endpoint) // peerURL has checked the endpoint
 	return srv.change(ctx, p.Member, func(c *clientv3.Client, target *etcdMember, all []etcdMember) error {
 		if target != nil {
 			return nil
 		}
 		// etcd does not check for which member a message is meant, so two members must never share an address.
-		if slices.ContainsFunc(all, func(e etcdMember) bool { return e.sharesAddress(url) }) {
+		if slices.ContainsFunc(all, func(e etcdMember) bool { return e.hasAddress(a) }) {
 			return fmt.Errorf("an earlier member at %s has not been removed yet", p.Endpoint)
 		}
 		_, err := c.MemberAddAsLearner(c.Ctx(), []string{url})
@@ -160,8 +161,18 @@ func (s *server) updateAddresses(ctx context.Context, m membership, members []et
 	}
 }
 
-// listingOfPeers asks all peers for their members, and returns the first answer that lists the local member, or nil.
+// listingOfPeers returns the first of listingsOfPeers that has the local member, or nil.
 func (m membership) listingOfPeers(ctx context.Context) []etcdMember {
+	for _, members := range m.listingsOfPeers(ctx) {
+		if m.find(members, m.Member) != nil {
+			return members
+		}
+	}
+	return nil
+}
+
+// listingsOfPeers asks all peers for their members.
+func (m membership) listingsOfPeers(ctx context.Context) [][]etcdMember {
 	addresses := m.addresses()
 	answers := make([][]etcdMember, len(addresses))
 	var wg sync.WaitGroup
@@ -169,12 +180,7 @@ func (m membership) listingOfPeers(ctx context.Context) []etcdMember {
 		wg.Go(func() { answers[i], _ = membersAt(ctx, a) }) // a peer that is down lists no members
 	}
 	wg.Wait()
-	for _, members := range answers {
-		if m.find(members, m.Member) != nil {
-			return members
-		}
-	}
-	return nil
+	return answers
 }
 
 // membersAt returns the configuration that a server has applied. Unlike the API for clients, the one for peers also

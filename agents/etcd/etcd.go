@@ -94,7 +94,13 @@ func (s *Storage) Start(_ context.Context, m shard.RaftMember) error {
 	default:
 		former.stop()
 	}
-	srv, err := s.newServer(membership{Identity: m.Identity, Mode: m.Mode, Voters: m.Voters, Peers: m.Peers})
+	srv, err := s.newServer(membership{
+		Identity: m.Identity,
+		Mode:     m.Mode,
+		Voters:   m.Voters,
+		Peers:    m.Peers,
+		Listen:   s.cfg.Listen,
+	})
 	if err != nil {
 		return err
 	}

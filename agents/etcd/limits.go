@@ -11,6 +11,9 @@ const (
 	retryInterval = 500 * time.Millisecond
 	// recoveryInterval is the pause after a recovery has failed. Each attempt copies the whole log.
 	recoveryInterval = 10 * time.Second
+	// leaderlessTime is how long a member has no leader before the agent checks its peers' addresses. It leaves time
+	// for an ordinary election, which a restart would disturb.
+	leaderlessTime = 3 * time.Second
 	// statusTimeout is how long a server may take to report its status before it counts as down. The timeout is short,
 	// because etcd serves the status from memory.
 	statusTimeout = time.Second

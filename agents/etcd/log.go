@@ -96,11 +96,15 @@ func (s *server) store(change func(*membership)) error {
 // returns, for example because its volume is mounted late, is no longer lost.
 func (s *server) inspect(isRunning bool) (lost string) {
 	m := s.currentMembership()
+	var repairErr error
+	if !isRunning {
+		repairErr = wal.Repair(s.path(memberDir))
+	}
 	log, err := s.tail.Read(s.path(memberDir))
 	switch {
 	case m.Lost != "":
 		lost = m.Lost
-	case err != nil || m.isRecovering(): // a log that cannot be read is not known to be lost
+	case repairErr != nil || err != nil || m.isRecovering(): // a log that cannot be read is not known to be lost
 	case m.EtcdID != 0 && log.Member == 0:
 		lost = lostMissing
 	case m.EtcdID != 0 && log.Member != m.EtcdID:
@@ -127,6 +131,8 @@ func (s *server) prepare(ctx context.Context) ([]string, error) {
 	m := s.currentMembership()
 	self, _ := m.peerURL(shard.Peer{Member: m.Member, Endpoint: s.cfg.Listen}) // newServer has checked that endpoint
 	switch {
+	case m.EtcdID != 0 && m.Listen != s.cfg.Listen:
+		return nil, s.takeAddress(ctx, m)
 	case m.EtcdID != 0:
 		return nil, nil
 	case m.Mode == shard.Recover:

@@ -27,6 +27,7 @@ type membership struct {
 	// Mode is how the member gets its log. It matters only while EtcdID is 0.
 	Mode          shard.StartMode
 	Voters, Peers []shard.Peer
+	Listen        string // Config.Listen when the member was created, or last took a new address
 	EtcdID        uint64 // the owner of the member's log, once that exists
 	Lost          string // why the member must not run again although it has its log, or ""
 }
@@ -91,10 +92,11 @@ func (m membership) founderID() uint64 {
 	return hash.Sum64()
 }
 
-// sharesAddress reports whether a member has a peer URL that differs from another one at most in its user.
-func (e etcdMember) sharesAddress(peerURL string) bool {
-	host := func(url string) string { return url[strings.LastIndexAny(url, "@/")+1:] }
-	return slices.ContainsFunc(e.PeerURLs, func(own string) bool { return host(own) == host(peerURL) })
+// hasAddress reports whether a peer URL of the member leads to an address.
+func (e etcdMember) hasAddress(a address) bool {
+	return slices.ContainsFunc(e.PeerURLs, func(url string) bool {
+		return url[strings.LastIndexAny(url, "@/")+1:] == a.forPeers().String()
+	})
 }
 
 // addressOf assigns two ports to each shard, starting at the endpoint of a node.

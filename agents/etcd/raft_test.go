@@ -3,10 +3,16 @@
 package etcd_test
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
+	"net/http"
+	"net/netip"
+	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,8 +22,10 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/cairndb/cairn/agents/etcd"
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
 )
 
 // These tests call a Storage directly, in place of a Cairn node.
@@ -164,6 +172,142 @@ func TestRecoveryKeepsEntriesThatAreNotKnownToBeCommitted(t *testing.T) {
 	leader.Member = 1001
 	leader.start(2 /* cluster */, shard.Recover, []shard.Peer{leader.Peer})
 	h.checkKeys(leader.Endpoint, []string{"key", "large", "uncommitted"})
+}
+
+// etcd takes the addresses from its log, its snapshot or its database, depending on their ages and on its version.
+//
+//test:ci
+func TestMajorityElectsLeaderAtNewAddresses(t *testing.T) {
+	t.Parallel()
+	for name, flags := range map[string][]string{"log": nil, "snapshot": {"--snapshot-count=10"}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			h := newHarness(t)
+			all, peers := h.bootstrap(3, flags...), h.peers(3)
+			keys := h.putKeys(all[0], "before", 30)
+			for i, s := range all {
+				h.Must(s.Close(h.ctx))
+				peers[i].Endpoint = strings.Replace(s.Endpoint, ":17500", ":17600", 1)
+			}
+			move := func(i int) {
+				all[i] = h.open(all[i].dir, peers[i])
+				all[i].start(1 /* cluster */, shard.Bootstrap, peers)
+			}
+			move(0)
+			move(1)
+			h.awaitMembers(all[:2], "1 2 3")
+			keys = append(keys, h.putKeys(all[0], "after", 1)...)
+			move(2)
+			for _, s := range all {
+				h.checkKeys(s.Endpoint, keys)
+				h.awaitPeerURLs(s, peers)
+			}
+		})
+	}
+}
+
+// etcd 3.4 would take the messages for the former owner of its address as its own, including votes.
+func TestAllMembersExchangeTheirAddresses(t *testing.T) {
+	t.Parallel()
+	h := newHarness(t)
+	all, former, peers := h.bootstrap(3), h.peers(3), h.peers(3)
+	keys := h.putKeys(all[0], "before", 3)
+	for i, s := range all {
+		h.Must(s.Close(h.ctx))
+		peers[i].Endpoint = former[(i+1)%len(all)].Endpoint
+	}
+	for i := range all {
+		all[i] = h.open(all[i].dir, peers[i])
+		h.Await("the refusal to start", func() error {
+			return rig.Contains(fmt.Sprint(all[i].status().Conditions), "still has this address")
+		})
+	}
+	all[0].start(1 /* cluster */, shard.Bootstrap, []shard.Peer{peers[0], peers[1], former[2]})
+	h.Await("the first member", func() error { return unless(all[0].logged("starting etcd"), "it waits") })
+	all[1].start(1 /* cluster */, shard.Bootstrap, peers)
+	h.Await("the refusal to start", func() error {
+		return rig.Contains(fmt.Sprint(all[1].status().Conditions), "is still known under this address")
+	})
+	for _, s := range all {
+		s.start(1 /* cluster */, shard.Bootstrap, peers)
+	}
+	for _, s := range all {
+		h.checkKeys(s.Endpoint, keys)
+		h.awaitPeerURLs(s, peers)
+	}
+}
+
+// Neither of them starts before the third member knows the new addresses, so that member cannot wait for their answers.
+func TestTwoMembersExchangeTheirAddresses(t *testing.T) {
+	t.Parallel()
+	h := newHarness(t)
+	all, peers := h.bootstrap(3), h.peers(3)
+	keys := h.putKeys(all[0], "before", 3)
+	peers[0].Endpoint, peers[1].Endpoint = peers[1].Endpoint, peers[0].Endpoint
+	h.Must(errors.Join(all[0].Close(h.ctx), all[1].Close(h.ctx)))
+	all[0], all[1] = h.open(all[0].dir, peers[0]), h.open(all[1].dir, peers[1])
+	for _, s := range all {
+		s.start(1 /* cluster */, shard.Bootstrap, peers)
+	}
+	for _, s := range all {
+		h.checkKeys(s.Endpoint, keys)
+		h.awaitPeerURLs(s, peers)
+	}
+}
+
+func TestMemberSurvivesCrashWhileItsLogIsReplaced(t *testing.T) {
+	t.Parallel()
+	h := newHarness(t)
+	s := h.bootstrap(1)[0]
+	keys := h.putKeys(s, "before", 1)
+	h.Must(s.Close(h.ctx))
+	log := s.dir + "/0/data/member/wal"
+	h.Must(os.Rename(log, log+datadir.OldSuffix))
+	s = h.open(s.dir, s.Peer)
+	h.Must(unless(!s.status().Lost, "the member counts as lost"))
+	h.checkKeys(s.Endpoint, keys)
+}
+
+// An agent has outdated peers while its node is down.
+func TestMemberWithoutLeaderIgnoresAddressesThatDoNotAnswer(t *testing.T) {
+	t.Parallel()
+	h := newHarness(t)
+	all, peers := h.bootstrap(2), h.peers(2)
+	h.Must(all[1].Close(h.ctx))
+	h.Await("the end of the leadership", func() error { return unless(all[0].status().Leader == 0, "it has a leader") })
+	outdated := []shard.Peer{peers[0], {Member: 2, Endpoint: h.Subnet + "9:17500"}}
+	all[0].start(1 /* cluster */, shard.Bootstrap, outdated)
+	h.Await("the agent's check", func() error {
+		return unless(all[0].logged("does not answer at its new address"), "it has logged nothing")
+	})
+	h.awaitPeerURLs(all[0], peers)
+}
+
+// awaitPeerURLs waits until a member lists exactly the URLs of the peers.
+func (h harness) awaitPeerURLs(s *storage, peers []shard.Peer) {
+	h.Helper()
+	var want []string
+	for _, p := range peers {
+		a := netip.MustParseAddrPort(p.Endpoint)
+		want = append(want, fmt.Sprintf("http://member-%d-of-1@%s:%d", p.Member, a.Addr(), a.Port()+1))
+	}
+	h.Await("the peer URLs", func() error {
+		own, _ := url.Parse(want[s.Member-1])
+		resp, err := (&http.Client{Transport: &http.Transport{DisableKeepAlives: true}}).
+			Get("http://" + own.Host + "/members")
+		if err != nil {
+			return err
+		}
+		defer resp.Body.Close()
+		var members []struct{ PeerURLs []string }
+		err = json.NewDecoder(resp.Body).Decode(&members)
+		var got []string
+		for _, m := range members {
+			got = append(got, m.PeerURLs...)
+		}
+		slices.Sort(got)
+		return cmp.Or(err, unless(slices.Equal(got, want), "got %q, want %q", got, want))
+	})
 }
 
 type storage struct {

@@ -148,9 +148,10 @@ func TestMembersChangeTheirAddresses(t *testing.T) {
 }
 
 // No member can reach another, so etcd cannot commit the new addresses.
-func TestRecoveryAfterAllAddressesHaveChanged(t *testing.T) {
+func TestAllMembersChangeTheirAddressesAtOnce(t *testing.T) {
 	t.Parallel()
 	c, _, _ := startWithKeys(t)
+	before := c.members()
 	for _, n := range c.nodes {
 		n.Kill()
 	}
@@ -159,8 +160,18 @@ func TestRecoveryAfterAllAddressesHaveChanged(t *testing.T) {
 		c.startNode(n)
 		c.startAgent(n)
 	}
-	c.recoverShard()
-	c.checkAll("the shard has three members again")
+	c.checkAll("the members have moved")
+	if after := c.members(); !slices.Equal(after, before) {
+		t.Errorf("got the members %x, want %x, which have all data", after, before)
+	}
+}
+
+// members returns etcd's IDs, as of the last time that the cluster has settled.
+func (c *cluster) members() (all []uint64) {
+	for _, n := range c.nodes {
+		all = append(all, n.member)
+	}
+	return all
 }
 
 func TestRestoredClusterAdoptsRunningMembers(t *testing.T) {
@@ -171,13 +182,7 @@ func TestRestoredClusterAdoptsRunningMembers(t *testing.T) {
 	c.Must(err)
 	c.Cairn("snapshot", "save", file, "--recipient", strings.TrimSpace(recipient))
 	c.checkAll("the cluster has writes that are later than the snapshot")
-	members := func() (all []uint64) {
-		for _, n := range c.nodes {
-			all = append(all, n.member)
-		}
-		return all
-	}
-	before := members()
+	before := c.members()
 
 	for _, n := range c.nodes {
 		n.StopNode(syscall.SIGKILL)
@@ -193,7 +198,7 @@ func TestRestoredClusterAdoptsRunningMembers(t *testing.T) {
 	c.AwaitOutput("shard-group rediscover kv --dry-run")
 	t.Log(c.Cairn("shard-group", "rediscover", "kv", "--wait"))
 	c.checkAll("the group is back")
-	if after := members(); !slices.Equal(after, before) {
+	if after := c.members(); !slices.Equal(after, before) {
 		t.Errorf("got the members %x, want %x, which ran all the time", after, before)
 	}
 }

@@ -91,6 +91,11 @@ func (s *server) run(ctx context.Context, flags []string) {
 	s.log.Info("starting etcd", "flags", flags)
 	outputStart := fileSize(s.launcher.LogFile)
 	err := s.supervise(ctx, flags)
+	if moved, ok := errors.AsType[*movedPeers](err); ok {
+		s.onExit(context.Canceled, nil /* output */)
+		s.readdress(moved.peers)
+		return
+	}
 	output := readOutput(s.launcher.LogFile, outputStart)
 	s.onExit(err, output)
 	if ctx.Err() != nil {
@@ -133,6 +138,7 @@ func (s *server) supervise(ctx context.Context, flags []string) error {
 			}
 		}
 	})
+	wg.Go(func() { stop(s.watchAddresses(running)) })
 	select {
 	case <-p.Exited():
 		stop(p.Err())

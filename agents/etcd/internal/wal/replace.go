@@ -37,8 +37,8 @@ func replaceLog(dir string, e editor) error {
 	return datadir.RemoveScratch(former)
 }
 
-// Repair cleans up after an interruption of Recover or Readdress, which may have left the member without its log. dir is
-// the directory "member" of an etcd that does not run.
+// Repair cleans up after an interruption of Recover or Readdress, which may have left the member without its log. dir
+// is the directory "member" of an etcd that does not run.
 func Repair(dir string) error {
 	log := filepath.Join(dir, logDir)
 	next, former := log+datadir.ScratchSuffix, log+datadir.OldSuffix

@@ -1,4 +1,4 @@
-// Package wal reads the write-ahead log of an etcd member, and rewrites it for a recovery.
+// Package wal reads the write-ahead log of an etcd member, and rewrites it for a recovery or for new addresses.
 //
 // etcd reveals the end of its log through no API, and answers no request after a start without a quorum. Its flag
 // --force-new-cluster discards the entries that the member does not know to be committed, and keeps the ID of the

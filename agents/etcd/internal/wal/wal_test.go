@@ -3,6 +3,7 @@ package wal
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -141,6 +142,49 @@ func TestRecoverRefusesLogThatEndsBeforeDatabase(t *testing.T) {
 	m.want(new(Tail), Summary{7, 1, 1})
 }
 
+func TestReaddressChangesOnlyTheURLsOfMembers(t *testing.T) {
+	const (
+		member = `{"peerURLs":["http://m1@a:1","http://m12@a:2","http://m2@a:3"]}`
+		want   = `{"peerURLs":["http://m1:p@b:1","http://m12@a:2","http://m2@a:3"]}`
+	)
+	m := newMember(t, 0 /* applied */)
+	change, err := proto.Marshal(&raftpb.ConfChange{Context: []byte(member)})
+	m.must(err)
+	m.write(kindEntry, &raftpb.Entry{Type: raftpb.EntryType_EntryConfChange.Enum(), Data: change})
+	m.cut("1.wal")
+	m.write(kindEntry, &raftpb.Entry{Index: proto.Uint64(2), Data: []byte(member)}) // a user's value
+	m.must(Readdress(m.dir, []string{"http://m1:p@b:1", "http://m2:p@a:3"}))
+	m.want(new(Tail), Summary{7, 2, 0})
+	for file, want := range map[string]string{"wal/0.wal": want, "wal/1.wal": member} {
+		if got, err := os.ReadFile(m.path(file)); err != nil || !strings.Contains(string(got), want) {
+			t.Errorf("%s has %q (error %v), want %s in it", file, got, err, want)
+		}
+	}
+
+	store := func(members string) string {
+		return fmt.Sprintf(`{"0":{"Value":%q},"1":{"Value":%q}}`, members, member)
+	}
+	got, err := readdressing{"m1": []byte("http://m1:p@b:1")}.replaceAt([]byte(store(member)), "0")
+	if string(got) != store(want) || err != nil {
+		t.Errorf("got the store %s and the error %v, want %s", got, err, store(want))
+	}
+}
+
+func TestReaddressLeavesDamagedLogAlone(t *testing.T) {
+	m := newMember(t, 0 /* applied */)
+	m.append(1, 1)
+	m.append(2, 1)
+	whole, err := os.ReadFile(m.segment)
+	damaged := bytes.Replace(whole, []byte("value"), []byte("vague"), 1)
+	m.must(errors.Join(err, os.WriteFile(m.segment, damaged, 0o600)))
+	if err := Readdress(m.dir, nil /* urls */); !errors.Is(err, errDamaged) {
+		t.Errorf("got the error %v, want %v", err, errDamaged)
+	}
+	if after, err := os.ReadFile(m.segment); err != nil || !bytes.Equal(after, damaged) {
+		t.Errorf("got the log %q and the error %v, want it unchanged", after, err)
+	}
+}
+
 func FuzzRecords(f *testing.F) {
 	var seed bytes.Buffer
 	for kind := range uint64(kindSnapshot) {
@@ -154,6 +198,8 @@ func FuzzRecords(f *testing.F) {
 			return
 		}
 		_ = errors.Join(new(Summary).add(r), (&recovery{members: map[uint64]bool{}}).observe(r)) // neither may panic
+		_, _ = readdressing{}.edit(r)
+		_, _ = readdressing{}.replaceAt(r.data, "a", "b")
 		var frame bytes.Buffer
 		_ = (&encoder{out: &frame}).write(r.kind, r.data)
 		again, err := (&decoder{in: &frame}).next()
