@@ -126,5 +126,16 @@ func (s *Snapshot) whyNotAtRest(v *view) string {
 		return fmt.Sprintf("the copy on %s works again; balancing waits until it has worked for as long as it had "+
 			"failed", inDebt[0])
 	}
+	return whyNotServing(s.judge(v, 0 /* lost */))
+}
+
+// whyNotServing describes a range whose copies report no fault, unless it is known to serve.
+func whyNotServing(v Verdict) string {
+	switch {
+	case v.Outage != NoOutage:
+		return fmt.Sprintf("the range is unavailable (%s), and no move can cure that", v.Outage)
+	case v.Unknown:
+		return "the nodes have not reported on the range yet"
+	}
 	return ""
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -285,6 +286,23 @@ func idleRanges(n int) *Snapshot {
 		s.Put(Range{ID: base.RangeID(100 + i), Keyspace: judgedKeyspace, Leader: first, Replicas: replicas})
 	}
 	return s
+}
+
+func TestRangeWithoutLeaderIsNotWellPlaced(t *testing.T) {
+	s := idleRanges(3)
+	for _, c := range []struct {
+		service Service
+		want    string
+	}{
+		{Serving, "well placed"},
+		{Leaderless, "the range is unavailable (no leader)"},
+		{Unreported, "the nodes have not reported"},
+	} {
+		s.SetService(100, c.service)
+		if got := Explain(s, 100, 0 /* from */).Why; !strings.HasPrefix(got, c.want) {
+			t.Errorf("service %d: got the reason %q, want %q", c.service, got, c.want)
+		}
+	}
 }
 
 func TestTotalsJudgeOnlyWhatHasChanged(t *testing.T) {
