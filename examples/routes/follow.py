@@ -27,4 +27,6 @@ for address in itertools.cycle(sys.argv[2:]):
             cursor = parts[-1]["cursor"]
     except (OSError, ValueError, http.client.HTTPException) as error:
         print(f"{address}: {error}", file=sys.stderr)
+        if getattr(error, "code", None) == 404:  # the group has been dropped
+            routes, cursor = {}, ""
     time.sleep(0.1)
