@@ -106,10 +106,11 @@ func (c *cairn) create(ctx context.Context) (err error) {
 
 // checkAgents returns an error unless each agent answers its node.
 func (c *cairn) checkAgents(ctx context.Context) error {
-	for _, m := range c.cluster.databaseMachines() {
-		if c.cluster.cfg.Embedded != nil {
-			break
-		}
+	withAgent := c.cluster.databaseMachines()
+	if c.cluster.cfg.Embedded != nil {
+		withAgent = nil
+	}
+	for _, m := range withAgent {
 		conn, err := net.DialTimeout("unix", m.Socket, requestTimeout)
 		if err != nil {
 			return fmt.Errorf("the agent of %s: %w", m.Name, err)
