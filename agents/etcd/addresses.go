@@ -2,7 +2,9 @@ package etcd
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"os/exec"
 	"slices"
 	"strings"
 	"time"
@@ -30,10 +32,15 @@ func (*movedPeers) Error() string { return "its peers have new addresses" }
 // returns nil when ctx ends.
 func (s *server) watchAddresses(ctx context.Context) error {
 	for since := time.Now(); ctx.Err() == nil; pause(ctx, pollInterval) {
-		if s.currentStatus().Leader != 0 {
-			since = time.Now()
-		}
-		if time.Since(since) < leaderlessTime {
+		patience := leaderlessTime
+		s.update(func(st *shard.RaftStatus) {
+			if st.Leader != 0 {
+				since, s.readdressFailure = time.Now(), ""
+			} else if s.readdressFailure != "" {
+				patience = recoveryInterval
+			}
+		})
+		if time.Since(since) < patience {
 			continue
 		}
 		if moved := s.findMovedPeers(ctx); len(moved) > 0 {
@@ -44,10 +51,8 @@ func (s *server) watchAddresses(ctx context.Context) error {
 	return nil
 }
 
-// findMovedPeers returns the peers that the running member lists under another address.
-//
-// The agent's own knowledge is outdated while its node is down. So a peer counts only if its cluster answers at the new
-// address, or if another peer waits for the listed one in takeAddress.
+// findMovedPeers returns the peers that the running member lists under another address. A peer counts only if its
+// cluster answers at the new address, because the agent's own knowledge is outdated while its node is down.
 func (s *server) findMovedPeers(ctx context.Context) (moved []shard.Peer) {
 	m := s.currentMembership()
 	members, _ := membersAt(ctx, s.address) // a server that does not answer lists no members
@@ -57,8 +62,7 @@ func (s *server) findMovedPeers(ctx context.Context) (moved []shard.Peer) {
 		if err != nil || listed == nil || p.Member == m.Member || listed.hasAddress(a) {
 			continue
 		}
-		isWanted := slices.ContainsFunc(m.addresses(), listed.hasAddress)
-		if theirs, err := membersAt(ctx, a); !isWanted && m.find(theirs, p.Member) == nil {
+		if theirs, err := membersAt(ctx, a); m.find(theirs, p.Member) == nil {
 			s.log.Info("a peer does not answer at its new address", "address", a, "error", err)
 			continue
 		}
@@ -67,33 +71,8 @@ func (s *server) findMovedPeers(ctx context.Context) (moved []shard.Peer) {
 	return moved
 }
 
-// takeAddress prepares the first start of a member at a new address. It fails while messages for another member may
-// arrive there. etcd 3.4 does not check for which member a message is meant, and so could win an election with the
-// votes for another.
-func (s *server) takeAddress(ctx context.Context, m membership) error {
-	const remedy = "wait until that member has moved or is removed, or give this one another port in listen"
-	peers := []shard.Peer{{Member: m.Member, Endpoint: s.cfg.Listen}}
-	for _, p := range m.Peers {
-		if p.Member == m.Member {
-			continue
-		}
-		if a, _ := addressOf(m.Shard, p.Endpoint); a == s.address { // Start has checked the endpoint
-			return fmt.Errorf("%s still has this address: %s", m.name(p.Member), remedy)
-		}
-		peers = append(peers, p)
-	}
-	for _, members := range m.listingsOfPeers(ctx) {
-		isOther := func(e etcdMember) bool { return e.ID != m.EtcdID && e.hasAddress(s.address) }
-		if i := slices.IndexFunc(members, isOther); i >= 0 {
-			return fmt.Errorf("%s is still known under this address: %s", m.name(m.idOf(members[i])), remedy)
-		}
-	}
-	s.readdress(peers)
-	return s.store(func(m *membership) { m.Listen = s.cfg.Listen })
-}
-
-// readdress stores addresses in the files of the stopped member. After a failure, etcd must start anyway, because only
-// etcd repairs a torn log. watchAddresses then causes the next attempt.
+// readdress stores addresses in the files of a member that has just been stopped. After a failure, etcd starts anyway:
+// a peer may still reach it, and only etcd repairs a torn log.
 func (s *server) readdress(peers []shard.Peer) {
 	m := s.currentMembership()
 	var urls []string
@@ -101,9 +80,53 @@ func (s *server) readdress(peers []shard.Peer) {
 		url, _ := m.peerURL(p) // Start has checked the endpoint
 		urls = append(urls, strings.Replace(url, "@", provisional, 1))
 	}
-	if err := wal.Readdress(s.path(memberDir), urls); err != nil {
-		s.log.Warn("cannot store the addresses of the members", "error", err)
-		return
+	var failure string
+	err := wal.Readdress(s.path(memberDir), urls)
+	if err != nil {
+		failure = "cannot store the new addresses of the peers: " + err.Error()
 	}
-	s.log.Info("stored the addresses of the members", "urls", urls)
+	s.log.Info("storing the new addresses of the peers", "urls", urls, "error", err)
+	s.update(func(*shard.RaftStatus) { s.readdressFailure = failure })
+}
+
+// setPeers replaces the peers, and remembers the earlier endpoints of those that remain.
+func (m *membership) setPeers(peers []shard.Peer) {
+	var former []shard.Peer
+	for _, p := range slices.Concat(m.FormerPeers, m.Peers) {
+		hasMoved := slices.ContainsFunc(peers, func(now shard.Peer) bool { return now.Member == p.Member && now != p })
+		if hasMoved && !slices.Contains(former, p) {
+			former = append(former, p)
+		}
+	}
+	m.Peers, m.FormerPeers = peers, former
+}
+
+// takeAddress precedes the first start of a member at a new address.
+//
+// Messages for an earlier owner of that address may arrive at any time, because a peer that is down learns of no move.
+// An old etcd takes them as its own, and so could win an election with the votes for another member.
+func (s *server) takeAddress(ctx context.Context, m membership) error {
+	for _, p := range slices.Concat(m.Peers, m.FormerPeers) {
+		if a, _ := addressOf(m.Shard, p.Endpoint); p.Member == m.Member || a != s.address {
+			continue
+		}
+		version, err := exec.CommandContext(ctx, s.cfg.Program, "--version").Output()
+		if err != nil {
+			return err
+		}
+		if !checksAddressee(string(version)) {
+			return fmt.Errorf("%w: choose another port in listen, or use etcd 3.4.32, 3.5.14 or later", errAddressTaken)
+		}
+	}
+	return s.store(func(m *membership) { m.Listen = s.cfg.Listen })
+}
+
+var errAddressTaken = errors.New("another member has had this address, and this etcd would accept its messages")
+
+// checksAddressee reports whether an etcd ignores the messages for other members. version is its output for --version.
+// See https://github.com/etcd-io/etcd/pull/17078.
+func checksAddressee(version string) bool {
+	var minor, patch int
+	_, err := fmt.Sscanf(version, "etcd Version: 3.%d.%d", &minor, &patch)
+	return err == nil && (minor > 5 || minor == 5 && patch >= 14 || minor == 4 && patch >= 32)
 }

@@ -143,6 +143,9 @@ func (m membership) progressOf(
 // again.
 func (s *server) updateAddresses(ctx context.Context, m membership, members []etcdMember) {
 	for _, p := range m.Peers {
+		if p.Member == m.Member { // Cairn may not have passed on the member's own move yet
+			p.Endpoint = s.cfg.Listen
+		}
 		url, err := m.peerURL(p)
 		if e := m.find(members, p.Member); err != nil || e == nil || slices.Contains(e.PeerURLs, url) {
 			continue
@@ -161,18 +164,8 @@ func (s *server) updateAddresses(ctx context.Context, m membership, members []et
 	}
 }
 
-// listingOfPeers returns the first of listingsOfPeers that has the local member, or nil.
+// listingOfPeers asks all peers for their members, and returns the first answer that lists the local member, or nil.
 func (m membership) listingOfPeers(ctx context.Context) []etcdMember {
-	for _, members := range m.listingsOfPeers(ctx) {
-		if m.find(members, m.Member) != nil {
-			return members
-		}
-	}
-	return nil
-}
-
-// listingsOfPeers asks all peers for their members.
-func (m membership) listingsOfPeers(ctx context.Context) [][]etcdMember {
 	addresses := m.addresses()
 	answers := make([][]etcdMember, len(addresses))
 	var wg sync.WaitGroup
@@ -180,7 +173,12 @@ func (m membership) listingsOfPeers(ctx context.Context) [][]etcdMember {
 		wg.Go(func() { answers[i], _ = membersAt(ctx, a) }) // a peer that is down lists no members
 	}
 	wg.Wait()
-	return answers
+	for _, members := range answers {
+		if m.find(members, m.Member) != nil {
+			return members
+		}
+	}
+	return nil
 }
 
 // membersAt returns the configuration that a server has applied. Unlike the API for clients, the one for peers also

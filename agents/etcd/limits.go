@@ -9,7 +9,7 @@ const (
 	pollInterval = 250 * time.Millisecond
 	// retryInterval is the pause before a server is started again, or tries again to join.
 	retryInterval = 500 * time.Millisecond
-	// recoveryInterval is the pause after a recovery has failed. Each attempt copies the whole log.
+	// recoveryInterval is the pause after a costly step has failed, such as a recovery, which copies the whole log.
 	recoveryInterval = 10 * time.Second
 	// leaderlessTime is how long a member has no leader before the agent checks its peers' addresses. It leaves time
 	// for an ordinary election, which a restart would disturb.

@@ -27,9 +27,10 @@ type membership struct {
 	// Mode is how the member gets its log. It matters only while EtcdID is 0.
 	Mode          shard.StartMode
 	Voters, Peers []shard.Peer
-	Listen        string // Config.Listen when the member was created, or last took a new address
-	EtcdID        uint64 // the owner of the member's log, once that exists
-	Lost          string // why the member must not run again although it has its log, or ""
+	FormerPeers   []shard.Peer // earlier endpoints of the Peers
+	Listen        string       // Config.Listen when the member was created, or last took a new address
+	EtcdID        uint64       // the owner of the member's log, once that exists
+	Lost          string       // why the member must not run again although it has its log, or ""
 }
 
 // etcdMember is a member as etcd lists it at the path /members of a peer URL.

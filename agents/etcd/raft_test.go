@@ -6,7 +6,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -14,7 +13,9 @@ import (
 	"net/netip"
 	"net/url"
 	"os"
+	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -206,30 +207,26 @@ func TestMajorityElectsLeaderAtNewAddresses(t *testing.T) {
 	}
 }
 
-// etcd 3.4 would take the messages for the former owner of its address as its own, including votes.
-func TestAllMembersExchangeTheirAddresses(t *testing.T) {
+func TestMembersExchangeTheirAddresses(t *testing.T) {
 	t.Parallel()
 	h := newHarness(t)
+	version, err := exec.Command("etcd", "--version").Output()
+	h.Must(err)
 	all, former, peers := h.bootstrap(3), h.peers(3), h.peers(3)
 	keys := h.putKeys(all[0], "before", 3)
-	for i, s := range all {
-		h.Must(s.Close(h.ctx))
+	for i := range peers {
 		peers[i].Endpoint = former[(i+1)%len(all)].Endpoint
 	}
-	for i := range all {
-		all[i] = h.open(all[i].dir, peers[i])
-		h.Await("the refusal to start", func() error {
-			return rig.Contains(fmt.Sprint(all[i].status().Conditions), "still has this address")
-		})
-	}
-	all[0].start(1 /* cluster */, shard.Bootstrap, []shard.Peer{peers[0], peers[1], former[2]})
-	h.Await("the first member", func() error { return unless(all[0].logged("starting etcd"), "it waits") })
-	all[1].start(1 /* cluster */, shard.Bootstrap, peers)
-	h.Await("the refusal to start", func() error {
-		return rig.Contains(fmt.Sprint(all[1].status().Conditions), "is still known under this address")
-	})
-	for _, s := range all {
-		s.start(1 /* cluster */, shard.Bootstrap, peers)
+	h.moveAll(all, peers)
+	if regexp.MustCompile(`Version: 3\.4\.[12]\d\b`).Match(version) { // it would mix up the messages
+		for _, s := range all {
+			h.awaitCondition(s, "choose another port in listen")
+			h.Must(unless(!s.logged("starting etcd"), "the member has run at the address of another one"))
+		}
+		for i := range peers {
+			peers[i].Endpoint = strings.Replace(peers[i].Endpoint, ":17500", ":17600", 1)
+		}
+		h.moveAll(all, peers)
 	}
 	for _, s := range all {
 		h.checkKeys(s.Endpoint, keys)
@@ -237,22 +234,44 @@ func TestAllMembersExchangeTheirAddresses(t *testing.T) {
 	}
 }
 
-// Neither of them starts before the third member knows the new addresses, so that member cannot wait for their answers.
-func TestTwoMembersExchangeTheirAddresses(t *testing.T) {
+func TestFailureToStoreAddressesIsReportedAndRetried(t *testing.T) {
 	t.Parallel()
 	h := newHarness(t)
-	all, peers := h.bootstrap(3), h.peers(3)
-	keys := h.putKeys(all[0], "before", 3)
-	peers[0].Endpoint, peers[1].Endpoint = peers[1].Endpoint, peers[0].Endpoint
-	h.Must(errors.Join(all[0].Close(h.ctx), all[1].Close(h.ctx)))
-	all[0], all[1] = h.open(all[0].dir, peers[0]), h.open(all[1].dir, peers[1])
+	all, peers := h.bootstrap(2), h.peers(2)
+	keys := h.putKeys(all[0], "before", 1)
+	for i, s := range all {
+		peers[i].Endpoint = strings.Replace(s.Endpoint, ":17500", ":17600", 1)
+		h.Must(os.WriteFile(s.dir+"/0/data/member/wal/x.wal", []byte("etcd ignores a file with this name"), 0o600))
+	}
+	h.moveAll(all, peers)
 	for _, s := range all {
-		s.start(1 /* cluster */, shard.Bootstrap, peers)
+		h.awaitCondition(s, "cannot store the new addresses")
+	}
+	for _, s := range all {
+		h.Must(os.Remove(s.dir + "/0/data/member/wal/x.wal"))
 	}
 	for _, s := range all {
 		h.checkKeys(s.Endpoint, keys)
-		h.awaitPeerURLs(s, peers)
+		h.Await("the end of the condition", func() error {
+			return unless(len(s.status().Conditions) == 0, "it has %v", s.status().Conditions)
+		})
 	}
+}
+
+// moveAll restarts the members at new addresses.
+func (h harness) moveAll(all []*storage, peers []shard.Peer) {
+	for _, s := range all {
+		h.Must(s.Close(h.ctx))
+	}
+	for i := range all {
+		all[i] = h.open(all[i].dir, peers[i])
+		all[i].start(1 /* cluster */, shard.Bootstrap, peers)
+	}
+}
+
+func (h harness) awaitCondition(s *storage, text string) {
+	h.Helper()
+	h.Await("a condition", func() error { return rig.Contains(fmt.Sprint(s.status().Conditions), text) })
 }
 
 func TestMemberSurvivesCrashWhileItsLogIsReplaced(t *testing.T) {

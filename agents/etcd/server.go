@@ -54,7 +54,9 @@ type server struct {
 	failure     string           // why etcd has exited or cannot start, until it starts again
 	found       shard.Conditions // by the last poll
 	outage      outage
-	notify      func()
+	// readdressFailure is why the member lacks the new addresses of its peers, until it has a leader.
+	readdressFailure string
+	notify           func()
 }
 
 // start runs etcd until stop is called. When it returns, the status describes the member's log.
@@ -79,7 +81,7 @@ func (s *server) start() {
 				continue
 			}
 			s.onObstacle(err)
-			if s.currentMembership().isRecovering() {
+			if s.currentMembership().isRecovering() || errors.Is(err, errAddressTaken) {
 				pause(ctx, recoveryInterval)
 			}
 		}
@@ -233,7 +235,7 @@ func (s *server) adopt(peers []shard.Peer, notify func()) error {
 	if slices.Equal(peers, s.currentMembership().Peers) {
 		return nil
 	}
-	return s.store(func(m *membership) { m.Peers = peers })
+	return s.store(func(m *membership) { m.setPeers(peers) })
 }
 
 func (s *server) currentMembership() membership {
@@ -262,7 +264,7 @@ func (s *server) notifyCairn() {
 
 // conditions returns those of the server, without the router's warnings. s.mu is held.
 func (s *server) conditions() shard.Conditions {
-	return append(shard.Failed(cmp.Or(s.lost, s.failure, s.outage.reason)), s.found...)
+	return append(shard.Failed(cmp.Or(s.lost, s.failure, s.outage.reason, s.readdressFailure)), s.found...)
 }
 
 func (s *server) path(name string) string { return filepath.Join(s.dir, name) }

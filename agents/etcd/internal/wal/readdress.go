@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
+	"os"
 	"path/filepath"
 	"regexp"
 
@@ -21,7 +22,9 @@ import (
 //
 // etcd 3.4 takes the URLs from its latest snapshot and the entries after it, and etcd 3.6 takes them from its database.
 // Readdress changes all three, and nothing else in them. So the member can run wherever Readdress has failed or
-// crashed, once Repair has run. Meanwhile it needs the space for a second copy of the log.
+// crashed, once Repair has run. It fails unless there is space for a second copy of the log.
+//
+// etcd must have just run on these files, because bbolt panics if it opens a damaged database for writing.
 func Readdress(dir string, urls []string) error {
 	r := readdressing{}
 	for _, url := range urls {
@@ -31,6 +34,9 @@ func Readdress(dir string, urls []string) error {
 	if err := Repair(dir); err != nil {
 		return err
 	}
+	if err := checkSpace(filepath.Join(dir, logDir)); err != nil {
+		return err
+	}
 	if err := replaceLog(dir, r); err != nil {
 		return err
 	}
@@ -38,6 +44,23 @@ func Readdress(dir string, urls []string) error {
 		return err
 	}
 	return r.editDatabase(filepath.Join(dir, databaseFile))
+}
+
+// checkSpace returns an error if a copy of the log would fill the disk, on which other members depend.
+func checkSpace(log string) error {
+	files, err := segments(log)
+	var needed uint64
+	for _, file := range files {
+		if info, err := os.Stat(file); err == nil {
+			needed += uint64(info.Size())
+		}
+	}
+	for _, space := range disk.Measure([]string{log}, func(uint64) uint64 { return needed }) {
+		if space.Free < needed {
+			return fmt.Errorf("free %d MB on the disk of %s", (needed-space.Free)/1e6+1, log)
+		}
+	}
+	return err
 }
 
 // readdressing is the editor of Readdress. It has the new URLs by their users.

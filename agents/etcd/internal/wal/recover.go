@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"path/filepath"
+	"runtime/debug"
 	"slices"
 
 	"go.etcd.io/bbolt"
@@ -65,7 +66,13 @@ type recovery struct {
 	members map[uint64]bool // all that the cluster may have; etcd ignores the removal of one that it lacks
 }
 
-func appliedIndex(file string) (index uint64, _ error) {
+func appliedIndex(file string) (index uint64, err error) {
+	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
+	defer func() { // bbolt panics at a damaged page, which must not end the other members of the machine
+		if cause := recover(); cause != nil {
+			err = fmt.Errorf("%s is damaged: %v", file, cause)
+		}
+	}()
 	db, err := bbolt.Open(file, 0, &bbolt.Options{ReadOnly: true, Timeout: lockTimeout})
 	if err != nil {
 		return 0, fmt.Errorf("%s: %w", file, err)

@@ -142,6 +142,17 @@ func TestRecoverRefusesLogThatEndsBeforeDatabase(t *testing.T) {
 	m.want(new(Tail), Summary{7, 1, 1})
 }
 
+func TestRecoverRefusesDamagedDatabase(t *testing.T) {
+	m := newMember(t, 0 /* applied */)
+	m.append(1, 1)
+	db, err := os.ReadFile(m.path(databaseFile))
+	clear(db[2*os.Getpagesize():]) // only the two meta pages remain
+	m.must(errors.Join(err, os.WriteFile(m.path(databaseFile), db, 0o600)))
+	if err := Recover(m.dir, Founder{ID: 9}); err == nil || !strings.Contains(err.Error(), "is damaged") {
+		t.Errorf("got the error %v, want a refusal", err)
+	}
+}
+
 func TestReaddressChangesOnlyTheURLsOfMembers(t *testing.T) {
 	const (
 		member = `{"peerURLs":["http://m1@a:1","http://m12@a:2","http://m2@a:3"]}`
