@@ -60,15 +60,13 @@ func (m *member) step(ctx context.Context, d *metapb.RangeDescriptor, id base.Re
 		c.failures.add(storageErr)
 	}
 	next := m.core.Next(f)
-	changed := m.updateServing(f, r.term)
+	m.updateServing(f, r.term)
 	if holdsSwap := m.core.CompletesSwap(f); holdsSwap != m.heldSwap {
-		m.heldSwap, changed = holdsSwap, true
+		m.heldSwap = holdsSwap
+		c.host.observer.OnShardChanged(c.id)
 	}
 	m.backups.onStep(general)
 	c.mu.Unlock()
-	if changed {
-		c.host.observer.OnShardChanged(c.id)
-	}
 	switch {
 	case next.Action != selfelecting.Idle:
 		return false, m.carryOut(ctx, general, next)
@@ -123,20 +121,19 @@ func (m *member) facts(general leadership.Facts) selfelecting.Facts {
 	return f
 }
 
-// updateServing records whether the copy is the shard's leader, and reports whether that has changed. The database
-// needs no right to serve, but backups and the reports to the schedulers depend on it. copy.mu is held.
-func (m *member) updateServing(f selfelecting.Facts, term uint64) (changed bool) {
+// updateServing records whether the copy is the shard's leader. The database needs no right to serve, but backups and
+// the reports to the schedulers depend on it. copy.mu is held.
+func (m *member) updateServing(f selfelecting.Facts, term uint64) {
 	c := m.copy
 	right, epoch := c.serving.Load(), f.Descriptor.ShardLeader.GetEpoch()
 	serves := f.Serves()
 	if serves == (right != nil) && (!serves || right.epoch == epoch && right.term == term) {
-		return false
+		return
 	}
 	c.setServing(nil)
 	if serves {
 		c.setServing(&servingRight{epoch: epoch, term: term})
 	}
-	return true
 }
 
 // onStatus records the status of the local member, which is nil if the storage has none. It returns the status in the

@@ -245,6 +245,7 @@ func (c *copyState) setServing(v *servingRight) {
 	} else {
 		c.handedOver.Store(0)
 	}
+	c.host.observer.OnShardChanged(c.id) // the verdict depends on it
 	if c.group.raft() != nil { // the database fences its own leaders
 		return
 	}
