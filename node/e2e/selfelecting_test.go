@@ -300,6 +300,19 @@ func TestSelfElectingMajorityWithLateVolumesNeedsNoOperator(t *testing.T) {
 	}
 }
 
+// No event of Cairn's own Raft follows the loss, so only the copies themselves can correct the status.
+func TestSelfElectingIdleShardThatLosesItsMajorityIsReported(t *testing.T) {
+	c := startSelfElecting(t, 3, 3)
+	c.moveTo(c.copies...)
+	<-time.After(time.Minute) // until nothing polls the shard
+	for i := range 2 {
+		c.agents[i].kill()
+		mustDo(t, os.RemoveAll(c.dataOf(i)))
+		c.agents[i].start()
+	}
+	c.awaitOutput("(?s)orders: PROMISE NOT KEPT.*1 of 3 copies working.*exit [^0]", "status --check")
+}
+
 // The machine of db3 is down during the recovery, and returns with a write that the survivor lacks.
 func TestSelfElectingShardRecoversAndKeepsDataOfFormerMember(t *testing.T) {
 	c := startSelfElecting(t, 3, 3)

@@ -24,6 +24,7 @@ type conditions struct {
 	progress  progress
 	unhealthy bool // the copy is in the list of its group
 	polling   bool // a call of poll is scheduled
+	isLost    bool // the copy is a member of a shard.Raft that cannot continue under its ID
 
 	checked   shard.Conditions // what the latest Check has found, beyond the conditions of the status
 	checkedAt time.Time
@@ -53,6 +54,14 @@ func (cs *conditions) update() {
 	}
 }
 
+// setLost records whether the copy's member is lost. copy.mu is held.
+func (cs *conditions) setLost(isLost bool) {
+	if isLost != cs.isLost {
+		cs.isLost = isLost
+		cs.update()
+	}
+}
+
 // setUnhealthy changes the group's list only if the copy's health has changed. So the copy of a dropped group does not
 // remove the entry of its namesake. copy.mu is held.
 func (cs *conditions) setUnhealthy(unhealthy bool) {
@@ -74,6 +83,13 @@ func (cs *conditions) collect(refusal string) shard.Conditions {
 		all = append(slices.Clip(all), shard.Condition{
 			Kind:   "refused",
 			Text:   "the storage keeps failing: " + refusal,
+			Effect: shard.Down,
+		})
+	}
+	if cs.isLost { // without a leader, nothing else shows that the copy does not work
+		all = append(slices.Clip(all), shard.Condition{
+			Kind:   "lost",
+			Text:   "the member has lost its log, and needs a leader to join again",
 			Effect: shard.Down,
 		})
 	}

@@ -106,6 +106,7 @@ func newLocalCopy(h *host, reg *registry, r *metapb.ShardCopy) *localCopy {
 		copy:       state,
 		claim:      &c.claim,
 		retirement: &c.retirement,
+		conditions: &c.conditions,
 		handOver:   &c.handOver,
 		policy:     &c.policy,
 		backups:    &c.backups,

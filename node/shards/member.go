@@ -24,6 +24,7 @@ type member struct {
 	copy       *copyState
 	claim      *claim
 	retirement *retirement
+	conditions *conditions
 	handOver   *handOver
 	policy     *policySteps
 	backups    *backups
@@ -58,6 +59,9 @@ func (m *member) step(ctx context.Context, d *metapb.RangeDescriptor, id base.Re
 	if storageErr != nil {
 		f.Local, f.StorageError = nil, reasonOf(storageErr)
 		c.failures.add(storageErr)
+	}
+	if storageErr == nil {
+		m.conditions.setLost(f.IsLost())
 	}
 	next := m.core.Next(f)
 	m.updateServing(f, r.term)

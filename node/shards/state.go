@@ -246,7 +246,7 @@ func (c *copyState) setServing(v *servingRight) {
 		c.handedOver.Store(0)
 	}
 	c.host.observer.OnShardChanged(c.id) // the verdict depends on it
-	if c.group.raft() != nil { // the database fences its own leaders
+	if c.group.raft() != nil {           // the database fences its own leaders
 		return
 	}
 	if a := c.group.agent; a != nil && v == nil {

@@ -56,7 +56,7 @@ func (m *Member) runLocalMember(f Facts) Step {
 	if f.inCluster() && !f.hasOwnMember() && f.Local.Leader == f.Local.Member {
 		return Step{Action: Discard}
 	}
-	if f.isLost() {
+	if f.IsLost() {
 		if f.Now < m.rejoins.notBefore {
 			return Step{Reason: "the member keeps losing its log, so it joins again only after a pause"}
 		}
@@ -84,11 +84,11 @@ func (m *Member) runLocalMember(f Facts) Step {
 	return Step{Action: Start, Start: args}
 }
 
-// isLost reports whether the local member may have forgotten a vote or an entry.
+// IsLost reports whether the local member may have forgotten a vote or an entry.
 //
 // A crash during the first Start leaves open whether the member has ever run. Such a member counts as lost only if the
 // cluster has had a leader. Otherwise a power failure could keep a new shard from ever starting.
-func (f *Facts) isLost() bool {
+func (f *Facts) IsLost() bool {
 	if f.hasOwnMember() {
 		return f.Local.Lost
 	}
