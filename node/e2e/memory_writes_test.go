@@ -138,14 +138,24 @@ func connectEach(t *testing.T, addrs []string, n int) (conns []*grpc.ClientConn)
 // useSmallRequests renews a lease, and writes and reads a key with it, until done has a result. It returns the longest
 // time that a request took, and the first error of either side.
 func useSmallRequests(ctx context.Context, client *clientv3.Client, done <-chan error) (time.Duration, error) {
+	renewed := time.Now() // a renewal that was sent at this time has succeeded
 	lease, err := client.Grant(ctx, 10)
 	if err != nil {
 		return 0, err
 	}
 	put := clientv3.OpPut("small", strings.Repeat("v", 10_000), clientv3.WithLease(lease.ID))
+	renew := func(ctx context.Context) error {
+		sent := time.Now()
+		_, err := client.KeepAliveOnce(ctx, lease.ID)
+		if err == nil {
+			renewed = sent
+		}
+		return err
+	}
 	requests := []func(context.Context) error{
-		func(ctx context.Context) error { return errorOf(client.KeepAliveOnce(ctx, lease.ID)) },
+		renew,
 		func(ctx context.Context) error { return errorOf(client.Do(ctx, put)) },
+		renew, // the time-outs of a put and a get together would outlast the lease
 		func(ctx context.Context) error { return errorOf(client.Get(ctx, "small")) },
 	}
 	var slowest time.Duration
@@ -156,7 +166,7 @@ func useSmallRequests(ctx context.Context, client *clientv3.Client, done <-chan 
 			err := request(ctx)
 			cancel()
 			if err != nil {
-				return 0, fmt.Errorf("small request %d: %w", i, err)
+				return 0, fmt.Errorf("small request %d, %s after the last renewal: %w", i, time.Since(renewed), err)
 			}
 			slowest = max(slowest, time.Since(began))
 		}
