@@ -311,6 +311,7 @@ func TestSelfElectingIdleShardThatLosesItsMajorityIsReported(t *testing.T) {
 		c.agents[i].start()
 	}
 	c.awaitOutput("(?s)orders: PROMISE NOT KEPT.*1 of 3 copies working.*exit [^0]", "status --check")
+	c.wantOutput("orders/0 on db2: the member has lost its log.*\n.*cairn shard recover orders/0 --dry-run", "status")
 }
 
 // The machine of db3 is down during the recovery, and returns with a write that the survivor lacks.

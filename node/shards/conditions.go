@@ -30,6 +30,9 @@ type conditions struct {
 	checkedAt time.Time
 }
 
+// lostMember describes a copy with conditions.isLost.
+const lostMember = "the member has lost its log, and needs a leader to join again"
+
 // update brings the conditions up to date. Only a new kind or effect, or progress that stops or resumes, reaches the
 // journal. copy.mu is held.
 func (cs *conditions) update() {
@@ -89,7 +92,7 @@ func (cs *conditions) collect(refusal string) shard.Conditions {
 	if cs.isLost { // without a leader, nothing else shows that the copy does not work
 		all = append(slices.Clip(all), shard.Condition{
 			Kind:   "lost",
-			Text:   "the member has lost its log, and needs a leader to join again",
+			Text:   lostMember,
 			Effect: shard.Down,
 		})
 	}

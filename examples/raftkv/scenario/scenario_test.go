@@ -220,7 +220,8 @@ func (s *story) recoverShard() {
 	}
 	s.restartWithout(0, lost...)
 	s.judge.awaitVerdict(verdict{unavailable: 1})
-	s.must(rig.Contains(s.cairn("status"), "NOT KEPT: 48 shards; should", "unavailable: 1 of 48 shards (kv/0)"))
+	s.must(rig.Contains(s.cairn("status"), "NOT KEPT: 48 shards, 1 of 3 copies working at worst",
+		"unavailable: 1 of 48 shards (kv/0)", "cairn shard recover kv/0 --dry-run"))
 	s.must(rig.Contains(s.retry("shard", "recover", group+"/0", "--dry-run"), "any write after", "incomplete"))
 	s.cairn("shard", "recover", group+"/0", "--accept-data-loss")
 }
