@@ -19,13 +19,19 @@ const (
 )
 
 // CopyStore copies the directory of a node that is stopped or paused. restore replaces the directory by the copy.
-func (n *Node) CopyStore() (restore func() error, err error) {
+//
+// It leaves out a database that elects its own leaders. No Raft is safe on an older log, and Cairn cannot detect one.
+func (c *Cluster) CopyStore(n *Node) (restore func() error, err error) {
+	dir := n.Dir
+	if c.Config.SelfElecting && n.Endpoint != "" {
+		dir = n.Store
+	}
 	backup := n.Dir + ".copy"
 	if err := os.RemoveAll(backup); err != nil {
 		return nil, err
 	}
-	err = filepath.WalkDir(n.Dir, func(path string, e fs.DirEntry, err error) error {
-		target := backup + strings.TrimPrefix(path, n.Dir)
+	err = filepath.WalkDir(dir, func(path string, e fs.DirEntry, err error) error {
+		target := backup + strings.TrimPrefix(path, dir)
 		switch {
 		case err != nil:
 			return err
@@ -37,7 +43,7 @@ func (n *Node) CopyStore() (restore func() error, err error) {
 		content, err := os.ReadFile(path)
 		return errors.Join(err, os.WriteFile(target, content, 0o600))
 	})
-	return func() error { return errors.Join(os.RemoveAll(n.Dir), os.Rename(backup, n.Dir)) }, err
+	return func() error { return errors.Join(os.RemoveAll(dir), os.Rename(backup, dir)) }, err
 }
 
 // WaitRefused waits for the exit of a process that must refuse to run. It returns an error if the process keeps

@@ -101,7 +101,7 @@ func copyStopped(
 	if err := n.Stop(); err != nil {
 		return nil, err
 	}
-	restore, err = n.CopyStore()
+	restore, err = c.CopyStore(n)
 	if err := errors.Join(err, n.Start()); err != nil {
 		return nil, err
 	}
@@ -113,13 +113,13 @@ func copyStopped(
 
 // copyRunning copies the store of a node that keeps running, like a snapshot of its machine.
 func copyRunning(
-	ctx context.Context, _ *cluster.Cluster, n *cluster.Node, _ *metapb.NodeRecord,
+	ctx context.Context, c *cluster.Cluster, n *cluster.Node, _ *metapb.NodeRecord,
 ) (restore func() error, err error) {
 	if err := n.SetPaused(true); err != nil {
 		return nil, err
 	}
 	cluster.Sleep(ctx, cluster.PollInterval) // a signal does not stop a process at once
-	restore, err = n.CopyStore()
+	restore, err = c.CopyStore(n)
 	return restore, errors.Join(err, n.SetPaused(false))
 }
 
