@@ -4,12 +4,14 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
 func TestOutdatedCopyStopsServing(t *testing.T) {
-	h := &host{ctx: t.Context()}
+	observer := &changeCounter{}
+	h := &host{ctx: t.Context(), observer: observer}
 	c := newLocalCopy(h, newRegistry(h, nil /* newCopy */), &metapb.ShardCopy{KeyspaceId: 100})
 	c.group = &localGroup{}
 	c.removed = true
@@ -17,7 +19,17 @@ func TestOutdatedCopyStopsServing(t *testing.T) {
 	if _, err := c.step(); err != nil || c.serving.Load() != nil {
 		t.Errorf("got the right %v, error %v; want neither", c.serving.Load(), err)
 	}
+	if observer.changes != 2 {
+		t.Errorf("the observer has learned of %d changes, want the start and the end of the right", observer.changes)
+	}
 }
+
+type changeCounter struct {
+	Observer
+	changes int
+}
+
+func (c *changeCounter) OnShardChanged(base.RangeID) { c.changes++ }
 
 // After a switch, the replica's loop reports the stop for a little longer. A transfer that this cancels ends without an
 // error, so the copy would repeat it in a busy loop.
