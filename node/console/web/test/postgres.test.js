@@ -17,6 +17,12 @@ describe('PostgreSQL', { skip: !installed && 'needs PostgreSQL and pgBackRest' }
     const env = { ...process.env, PATH: `${bin('')}:${process.env.PATH}`, CAIRN_HOST: cluster.host, PGPASSWORD: password }
     return (await promisify(exec)(command, { cwd: cluster.dir, env, ...options })).stdout
   }
+  const standby = name => {
+    const pidFile = path.join(cluster.host, `../${name}-postgres/0/data/postmaster.pid`)
+    const [postmaster, , , port, sockets] = fs.readFileSync(pidFile, 'utf8').split('\n')
+    const run = sql => shell(`psql -h ${sockets} -p ${port} -Atc "${sql}" postgres`, { uid: fs.statSync(pidFile).uid, cwd: '/' })
+    return { postmaster, run }
+  }
   before(async () => {
     demo = cluster.start('demo', 'cairn', 'demo', 'postgres')
     const usage = await printed(demo, /apply -f/)
@@ -64,12 +70,19 @@ describe('PostgreSQL', { skip: !installed && 'needs PostgreSQL and pgBackRest' }
   it('draws the lag of a standby, until it is unknown', () => visit(browser, url, async page => {
     const name = await page.locator('.standbys figure', { hasText: /lag \d/ }).last().locator('a').innerText()
     const figure = page.locator('.standbys figure', { hasText: name })
-    const pidFile = path.join(cluster.host, `../${name}-postgres/0/data/postmaster.pid`)
-    const [postmaster, , , port, sockets] = fs.readFileSync(pidFile, 'utf8').split('\n')
-    const onStandby = sql => shell(`psql -h ${sockets} -p ${port} -Atc "${sql}" postgres`, { uid: fs.statSync(pidFile).uid, cwd: '/' })
-    await onStandby('select pg_wal_replay_pause()')
-    await shell(`${psql} -c 'create table t as select generate_series(1, 50000)'`)
+    const other = await page.locator('.standbys figure', { hasNotText: name }).locator('a').innerText()
+    const otherFigure = page.locator('.standbys figure', { hasText: other })
+    const { postmaster, run } = standby(name)
+
+    // The charts share one scale. The other standby gets the higher peak, as a switch of the WAL can cause at any time.
+    await standby(other).run('select pg_wal_replay_pause()')
+    await shell(`${psql} -c 'create table large as select generate_series(1, 150000)'`)
+    await otherFigure.getByText(/MiB/).waitFor()
+    await figure.getByText(/^\d+ B$/).waitFor()
+    await run('select pg_wal_replay_pause()')
+    await shell(`${psql} -c 'create table small as select generate_series(1, 50000)'`)
     await figure.getByText(/MiB/).waitFor()
+    await standby(other).run('select pg_wal_replay_resume()')
 
     const receiver = parseInt(await shell(`pgrep -P ${postmaster} -f walreceiver`))
     const replayer = parseInt(await shell(`pgrep -P ${postmaster} -f startup`))
@@ -77,7 +90,11 @@ describe('PostgreSQL', { skip: !installed && 'needs PostgreSQL and pgBackRest' }
     try {
       process.kill(receiver, 'SIGTERM') // only the replayer would start another
       await figure.getByText('unknown').waitFor()
-      await eventually(async () => assert.match(await figure.locator('.chart path').getAttribute('d'), /V2\.0.*H(?!600)[\d.]+$/))
+      await eventually(async () => {
+        const [line, otherLine] = await Promise.all([figure, otherFigure].map(f => f.locator('.chart path').getAttribute('d')))
+        assert.match(line, /[V ](?!62\.0)[\d.]+H(?!600)[\d.]+$/, 'the line must end above the bottom, and before the present')
+        assert.match(line + otherLine, /[V ]2\.0H/, 'the highest peak must reach the top')
+      })
     } finally {
       process.kill(replayer, 'SIGCONT')
     }
