@@ -9,6 +9,7 @@ import (
 	"io"
 	"net/http"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -32,8 +33,9 @@ func TestLargeWritesInSmallCgroups(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 	defer cancel()
 	var conns []pb.KVClient
+	var encoding sync.Mutex
 	for _, conn := range connectEach(t, addrs, largeWriters) {
-		conns = append(conns, pb.NewKVClient(conn))
+		conns = append(conns, pb.NewKVClient(serialEncoder{conn, &encoding}))
 	}
 	value := []byte(randomValue(1 << 20))
 	put := &pb.PutRequest{Key: []byte("large"), Value: value}
@@ -133,6 +135,28 @@ func connectEach(t *testing.T, addrs []string, n int) (conns []*grpc.ClientConn)
 		conns = append(conns, conn)
 	}
 	return conns
+}
+
+// serialEncoder is a connection whose calls encode and compress their requests one at a time, and then run
+// concurrently. A thousand goroutines that encode at once stall the test for seconds, including its timed requests.
+type serialEncoder struct {
+	*grpc.ClientConn
+	mu *sync.Mutex // shared by all connections
+}
+
+// Invoke implements grpc.ClientConnInterface.
+func (c serialEncoder) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
+	stream, err := c.NewStream(ctx, &grpc.StreamDesc{}, method, opts...)
+	if err != nil {
+		return err
+	}
+	c.mu.Lock()
+	err = stream.SendMsg(req) // only queues a stream's first message, so it does not wait for the node
+	c.mu.Unlock()
+	if err != nil {
+		return err
+	}
+	return stream.RecvMsg(resp)
 }
 
 // useSmallRequests renews a lease, and writes and reads a key with it, until done has a result. It returns the longest
