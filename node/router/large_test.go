@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -87,6 +89,48 @@ func TestCommandThatFitsNoFrameIsRefused(t *testing.T) {
 			}
 			_, err := leader.Put(c.Context(), sharded, "0", "v")
 			must(t, err)
+		})
+	}
+}
+
+// A leader refuses large writes while its store lags, and is slow when it accepts them again. A write that has waited
+// for long must be refused, because a late attempt would time out with an unknown outcome.
+func TestThrottledWriteIsNotRepeatedShortlyBeforeItsDeadline(t *testing.T) {
+	const writeTime = 2 * time.Second
+	for _, x := range []struct {
+		name        string
+		lag         time.Duration
+		wantRefusal bool
+	}{
+		{"short lag", 2 * time.Second, false},
+		{"long lag", base.RequestTimeout - writeTime, true},
+	} {
+		t.Run(x.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				lagEnd := time.Now().Add(x.lag)
+				lags := func() bool { return time.Now().Before(lagEnd) }
+				c := routertest.New(t, 2, func(n *routertest.Node) { n.Budget.Requests().PauseWhile(lags) })
+				c.Intercept(func(m routertest.Message) routertest.Fate {
+					if !lags() && len(m.Requests) > 0 && m.Requests[0].Kind == propose {
+						<-time.After(writeTime)
+					}
+					return routertest.Deliver
+				})
+
+				ctx, cancel := context.WithTimeout(t.Context(), base.RequestTimeout)
+				defer cancel()
+				_, err := c.Nodes[2].Put(ctx, base.KeyspaceDefault, "a", strings.Repeat("v", 1<<20))
+				<-time.After(base.RequestTimeout) // lets an attempt that is still under way take effect
+
+				if !x.wantRefusal {
+					must(t, err)
+					return
+				}
+				if _, ok := err.(*base.Throttled); !ok {
+					t.Fatalf("Put() = %v, want a Throttled", err)
+				}
+				expectValue(t, c, c.Nodes[1], "a", "")
+			})
 		})
 	}
 }

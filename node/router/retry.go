@@ -8,6 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -23,6 +24,7 @@ type request struct {
 	checkedDropped bool            // the keyspace was checked for having been dropped
 	unanswered     int             // attempts that have exceeded their share of the time (see Router.forward)
 	refuseAt       base.Instant    // when to give up for lack of a leader (see refusalDelay); 0 if not set
+	throttledUntil base.Instant    // no attempt starts later after a *base.Throttled (see newWrite); 0 if not set
 }
 
 // target is where a request goes.
@@ -34,6 +36,26 @@ type target struct {
 
 func newRequest(ks base.KeyspaceID, key []byte) *request {
 	return &request{Request: route.Request{Keyspace: ks, Key: key}}
+}
+
+// newWrite returns the request for a command of the given size in bytes. A write that needs room in a memory.Intake may
+// be throttled for seconds, and is then slow too. It waits for at most half of its time, like a request that has not
+// been read yet. A later attempt could time out with an unknown outcome, whereas a refusal is safe to repeat.
+func (r *Router) newWrite(ctx context.Context, ks base.KeyspaceID, key []byte, bytes int) *request {
+	q := newRequest(ks, key)
+	if bytes <= memory.SmallRequestBytes {
+		return q
+	}
+	if deadline, ok := ctx.Deadline(); ok {
+		q.throttledUntil = r.store.Now().Add(time.Until(deadline) / 2)
+	}
+	return q
+}
+
+// throttledTooLong reports whether the last attempt was throttled, and the given time is too late for another.
+func (q *request) throttledTooLong(retryAt base.Instant) bool {
+	_, throttled := errors.AsType[*base.Throttled](q.err)
+	return throttled && q.throttledUntil != 0 && retryAt > q.throttledUntil
 }
 
 // next returns the target of a request's next attempt. If the last attempt failed, next backs off first, unless the
@@ -83,6 +105,9 @@ func (r *Router) afterFailure(ctx context.Context, q *request) error {
 		return next.Err
 	}
 	assert.Debug(!errors.As(err, new(*base.Ambiguous)), "a request is repeated although its outcome is unknown")
+	if q.throttledTooLong(r.store.Now().Add(next.Wait)) {
+		return err
+	}
 	if next.Refresh != nil {
 		r.refreshRoute(next.Refresh, q.Key)
 	}

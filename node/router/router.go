@@ -192,7 +192,7 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 	}
 	ctx, span := tracing.Start(ctx, "router.write")
 	defer span.End(nil)
-	for q := newRequest(ks, key); ; {
+	for q := r.newWrite(ctx, ks, key, len(data)); ; {
 		to, err := r.next(ctx, q) // finds the range, or waits for a leader after a failure
 		// Do not return err yet: it may only mean that the command needs several ranges.
 		if r.spansRanges(cmd, to.desc) || txn.MaySpanRanges(cmd) && r.needsCoordinator(ctx, q.Keyspace, err) {

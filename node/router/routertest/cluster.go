@@ -18,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
@@ -49,6 +50,7 @@ type Node struct {
 	ID       base.NodeID
 	Store    *store.Store
 	Engine   engine.Engine
+	Budget   *memory.Budget     // for the requests of other nodes
 	Services transport.Services // the gRPC services that this node offers to all nodes
 
 	// ClockSkew is the difference of the wall clock to that of the machine, in microseconds.
@@ -127,8 +129,11 @@ func (c *Cluster) newNode(id base.NodeID) *Node {
 		Clock: func() base.Instant { return origin.Add(time.Since(began)) },
 	})
 	c.must(err)
+	n.Budget = memory.NewBudget(memory.DefaultLimit)
 	n.Router = router.New(router.Config{
-		Node: id, UnixMicros: func() int64 { return time.Now().UnixMicro() + n.ClockSkew.Load() },
+		Node:       id,
+		UnixMicros: func() int64 { return time.Now().UnixMicro() + n.ClockSkew.Load() },
+		Budget:     n.Budget,
 	}, n.Store, n.link, c.records)
 	n.link.Node = c.network.mem.Join(id, &transport.Handlers{
 		Raft:      n.Store.HandleRaft,
