@@ -32,6 +32,9 @@ type connection struct {
 	busy *semaphore.Weighted // guards the fields below
 	conn redis.Conn          // nil before the first command, and after an error
 	used login               // for conn
+	// abandoned is closed when conn has received the reply to a command whose caller has left. It is nil if there is no
+	// such command.
+	abandoned <-chan struct{}
 }
 
 func connectLocally(socket, password string) *connection {
@@ -55,6 +58,9 @@ func (c *connection) do(ctx context.Context, command string, args ...any) (any, 
 		return nil, err
 	}
 	defer c.busy.Release(1)
+	if err := c.awaitAbandoned(ctx); err != nil {
+		return nil, err
+	}
 	for {
 		wasOpen := c.conn != nil
 		if !wasOpen {
@@ -64,8 +70,8 @@ func (c *connection) do(ctx context.Context, command string, args ...any) (any, 
 			}
 			c.conn, c.used = conn, used
 		}
-		reply, err := redis.DoContext(c.conn, ctx, command, args...)
-		if err == nil || isReply(err) {
+		reply, err := c.exchange(ctx, command, args)
+		if err == nil || isReply(err) || c.abandoned != nil {
 			return reply, err
 		}
 		c.disconnect()
@@ -73,6 +79,42 @@ func (c *connection) do(ctx context.Context, command string, args ...any) (any, 
 			return nil, err
 		}
 	}
+}
+
+// exchange sends a command on conn, and returns its reply. A connection through the module stays open if ctx ends
+// first. It could not be replaced while the module holds clients, because the module holds a login too. A Unix socket
+// cannot break unnoticed, so the reply or an error arrives unless the server hangs.
+func (c *connection) exchange(ctx context.Context, command string, args []any) (any, error) {
+	if !c.throughModule {
+		return redis.DoContext(c.conn, ctx, command, args...)
+	}
+	var reply any
+	var err error
+	conn, done := c.conn, make(chan struct{})
+	go func() {
+		defer close(done)
+		reply, err = conn.Do(command, args...)
+	}()
+	select {
+	case <-done:
+		return reply, err
+	case <-ctx.Done():
+		c.abandoned = done
+		return nil, ctx.Err()
+	}
+}
+
+// awaitAbandoned returns when conn owes no reply, or with the error of ctx.
+func (c *connection) awaitAbandoned(ctx context.Context) error {
+	if c.abandoned == nil {
+		return nil
+	}
+	select {
+	case <-c.abandoned:
+		c.abandoned = nil
+	case <-ctx.Done():
+	}
+	return ctx.Err()
 }
 
 // dial opens a new connection, and logs in.
@@ -119,8 +161,9 @@ func (c *connection) close() {
 
 func (c *connection) disconnect() {
 	if c.conn != nil {
-		_ = c.conn.Close() // no reply is outstanding
+		_ = c.conn.Close() // no caller waits for a reply
 		c.conn = nil
+		c.abandoned = nil
 	}
 }
 
