@@ -120,7 +120,8 @@
 //	                    it restarts at once, from an older snapshot of the database's disk, the node's, or both
 //	replace-node-disk, replace-machine
 //	                    it restarts without the node's store, or without any file
-//	close-follower      no machine or client can connect to a follower's database; writes must resume within 5 s
+//	close-follower      no machine or client can connect to a follower's database; writes must resume within 5 s,
+//	                    unless the database elects its own leader, for which it needs the vote of that follower
 //	lag-follower        a follower misses some writes before the next action
 //	outdate-followers   all followers of an asynchronous leader miss more than max_loss, so none may take over
 //	kill-site, isolate-site, cut-site-database

@@ -193,6 +193,7 @@ type impact struct {
 	refuses   bool          // no copy that remains may serve
 	outdates  bool          // all followers lag by more than max_loss when the leader fails
 	crashes   bool          // with outdates: the leader's server ends, so a volatile one loses its own writes
+	closes    bool          // besides the leader's failure, no machine can connect to the database of a follower
 }
 
 // observation is what happened besides the figures of a Result.
@@ -227,11 +228,13 @@ func judge(p promises, i impact, r Result, o observation) []string {
 	check(limitsLoss && o.othersServed, "a copy has served although it lagged by more than max_loss")
 	check(limitsLoss && r.LossSpan > p.maxLoss+lossSlack && !(i.crashes && p.Volatile),
 		"the lost writes span %.1f s, although max_loss is %s", r.LossSpan.Seconds(), p.maxLoss)
-	check(i.deposes && !o.othersServed, "no other machine has served within %s", i.maxOutage)
+	// The members of a Raft connect to each other. So one with closed ports cannot vote, and no majority remains.
+	canServe := !(p.selfElecting && i.closes)
+	check(i.deposes && canServe && !o.othersServed, "no other machine has served within %s", i.maxOutage)
 	check(i.keepsRole && o.leaderChanged, "the leader has changed without a fault")
 	if r.Down != "" {
 		check(!i.destroys || o.servedSince, "the cluster has not recovered: %s", r.Down)
-	} else if i.maxOutage > 0 {
+	} else if i.maxOutage > 0 && canServe {
 		check(r.ApplicationOutage > i.maxOutage, "the application could not write for %.1f s, want at most %s",
 			r.ApplicationOutage.Seconds(), i.maxOutage)
 	}

@@ -138,8 +138,10 @@ func TestJudge(t *testing.T) {
 		limited     = promises{async: true, maxLoss: 10 * second}
 		watchdog    = promises{Guarantees: shard.Guarantees{Fencing: shard.FencingWatchdog}}
 		module      = promises{Guarantees: shard.Guarantees{Fencing: shard.FencingModule}}
+		raft        = promises{selfElecting: true}
 
 		single    = impact{single: true, maxOutage: 10 * second}
+		closed    = impact{closes: true, deposes: true, maxOutage: 5 * second}
 		reported  = Result{Lost: 2, LossReported: true}
 		confirmed = Result{Lost: 2, LostConfirmed: 1, LossReported: true}
 		none      observation
@@ -182,6 +184,12 @@ func TestJudge(t *testing.T) {
 		{async, impact{outdates: true}, Result{LossSpan: 19 * second}, observation{othersServed: true}, ""},
 		{async, impact{deposes: true}, Result{}, none, "no other machine"},
 		{async, impact{deposes: true}, Result{}, observation{othersServed: true}, ""},
+		{synchronous, closed, Result{}, none, "no other machine"},
+		{synchronous, closed, Result{ApplicationOutage: 6 * second}, observation{othersServed: true}, "for 6.0 s"},
+		{raft, closed, Result{ApplicationOutage: 11 * second}, none, ""},
+		{raft, closed, reported, none, "want none"},
+		{raft, closed, Result{Down: "no leader"}, none, "not recovered"},
+		{raft, single, Result{ApplicationOutage: 11 * second}, none, "could not write"},
 		{synchronous, single, Result{}, observation{problems: []string{"a crash"}}, "a crash"},
 	} {
 		got := judge(c.promises, c.impact, c.Result, c.observation)

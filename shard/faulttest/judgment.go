@@ -16,6 +16,7 @@ func judgmentFaults(cfg Config) (faults []fault) {
 	if !cfg.Witness {
 		kill := action{name: "close-follower+kill-machine", traits: cutsOff, do: (*scene).killBehindClosedPort}
 		f := kill.at(leader, cfg)
+		f.closes = true
 		if cfg.Manager == nil {
 			f.maxOutage = min(f.maxOutage, maxClosedPortOutage)
 		}
@@ -52,8 +53,8 @@ func pauseFault(name string, parts part) fault {
 	}
 }
 
-// killBehindClosedPort drops all connections to a follower's database, and then kills the leader. The follower still
-// replicates, so it has as much data as any other.
+// killBehindClosedPort drops all connections to a follower's database, and then kills the leader. A follower that
+// connects to its leader still replicates, so it has as much data as any other.
 func (s *scene) killBehindClosedPort(leaders []*machine) {
 	open, err := s.network.ClosePorts(s.find(follower)[0].index, s.cfg.Port, s.cfg.Port+databasePorts-1)
 	s.must(err)
