@@ -18,6 +18,10 @@ func (l Ledger) EndCluster(id shard.ID, cluster uint64) error {
 	return l.record("ended", shard.Identity{Shard: id, Cluster: cluster})
 }
 
+// EndAllClusters permits the deletion of all members from now on, also of those that start later. Call it before a
+// request that may drop the group at an unknown time.
+func (l Ledger) EndAllClusters() error { return l.record("dropped", shard.Identity{}) }
+
 // recordStart records that a member has a log. A member that founds a cluster by a recovery ends all earlier ones.
 func (l Ledger) recordStart(id shard.Identity, mode shard.StartMode) error {
 	if l.hasStarted(id) {
@@ -48,7 +52,8 @@ func (l Ledger) recordRemoval(id shard.Identity) error { return l.record("remove
 func (l Ledger) hasStarted(id shard.Identity) bool { return l.has("started", id) }
 
 func (l Ledger) mayDelete(id shard.Identity) bool {
-	return l.has("removed", id) || l.has("ended", shard.Identity{Shard: id.Shard, Cluster: id.Cluster})
+	cluster := shard.Identity{Shard: id.Shard, Cluster: id.Cluster}
+	return l.has("removed", id) || l.has("ended", cluster) || l.has("dropped", shard.Identity{})
 }
 
 func (l Ledger) record(fact string, id shard.Identity) error {

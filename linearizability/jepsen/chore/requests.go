@@ -83,11 +83,20 @@ func callRandomly(
 		req := dynamicpb.NewMessage(m.Input())
 		fillRandomly(req, r, 4 /* depth */)
 		c.Logger.Info("random request", "method", m.Name(), "request", req.String())
-		err = stream.SendMsg(req)
+		if dropsGroup(m, req) {
+			err = c.AllowDrop()
+		}
+		if err == nil {
+			err = stream.SendMsg(req)
+		}
 	}
 	for err == nil {
 		err = stream.RecvMsg(dynamicpb.NewMessage(m.Output()))
 	}
+}
+
+func dropsGroup(m protoreflect.MethodDescriptor, req protoreflect.Message) bool {
+	return m.Name() == "DropKeyspace" && req.Get(m.Input().Fields().ByName("name")).String() == cluster.GroupName
 }
 
 // sampleNames are the values of strings and bytes. Most of them name something that exists.

@@ -82,6 +82,14 @@ func (c *Cluster) ledger() raftprobe.Ledger {
 	return raftprobe.Ledger(filepath.Join(c.Config.Dir, "ledger"))
 }
 
+// AllowDrop lets Cairn delete the copies of the group. Call it before a request that may drop the group for good.
+func (c *Cluster) AllowDrop() error {
+	if !c.Config.SelfElecting {
+		return nil
+	}
+	return c.ledger().EndAllClusters()
+}
+
 // addDatabases builds the database, and makes all nodes run it.
 func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	program := "shardkv"
