@@ -205,8 +205,7 @@ func (p *peer) connectAndSend(q *queue) error {
 	defer conn.Close()
 	ctx, cancel := context.WithCancel(p.transport.ctx)
 	defer cancel()
-	// Disable gRPC's retry buffer, which would keep sent frames until a response arrives.
-	s, err := nodepb.NewTransportClient(conn).Frames(ctx, grpc.MaxRetryRPCBufferSize(0))
+	s, err := nodepb.NewTransportClient(conn).Frames(ctx)
 	if err != nil {
 		return err
 	}

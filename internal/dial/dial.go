@@ -1,13 +1,17 @@
-// Package dial builds the gRPC connections of Cairn's programs and of its Go client. It corrects three defaults of
+// Package dial builds the gRPC connections of Cairn's programs and of its Go client. It corrects four defaults of
 // gRPC:
 //
 //   - gRPC obeys HTTPS_PROXY, but the nodes of a cluster must be reached directly.
 //   - gRPC's keep-alive compares readings of the wall clock, so it closes healthy connections after the clock is set
 //     back. Monitored sends pings by the monotonic clock instead.
 //   - gRPC repeats some requests that may have taken effect. See NoReplay.
+//   - gRPC can open a stream again after it has told the sender that the stream has ended. The sender then waits for
+//     the reason, and the server for the next message. So a stream on which the client sends is never opened again.
 package dial
 
 import (
+	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -38,8 +42,21 @@ func Direct(target string, options ...grpc.DialOption) (*grpc.ClientConn, error)
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithNoProxy(),
 		grpc.WithDisableServiceConfig(), // its TXT lookup would wait for DNS even if the name is in /etc/hosts
+		grpc.WithChainStreamInterceptor(openOnce),
 	}
 	return grpc.NewClient(target, append(defaults, options...)...)
+}
+
+// openOnce adds NoReplay to each stream on which the client sends. That also keeps gRPC from holding the sent messages
+// until a response arrives.
+func openOnce(
+	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
+	options ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	if desc.ClientStreams {
+		options = append(slices.Clip(options), NoReplay)
+	}
+	return open(ctx, desc, conn, method, options...)
 }
 
 // Monitored is like Direct, but pending calls fail once the peer is dead: 3 s after its machine has stopped

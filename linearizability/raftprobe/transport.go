@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -89,6 +90,7 @@ func (t *transport) sendTo(endpoint string, queue <-chan []byte) {
 	conn, err := grpc.NewClient("passthrough:///"+endpoint, grpc.WithNoProxy(),
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithIdleTimeout(pingInterval),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: time.Second}),
+		grpc.WithDefaultCallOptions(dial.NoReplay), // or the Recv after a failed Send may open the stream again
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingInterval, Timeout: pingTimeout}))
 	must(err) // only invalid options fail
 	defer conn.Close()
