@@ -50,6 +50,9 @@ type DB struct {
 	syncingSince atomic.Pointer[time.Time] // nil unless probeDisk waits for the disk
 
 	lifecycles sync.Map // has a *sync.Mutex for each shard.ID, which orders Start, SetAside and Delete
+	// failedStarts has a shard.Identity for each shard.ID whose latest creation has failed. Cairn cannot know whether
+	// that member exists.
+	failedStarts sync.Map
 
 	mu      sync.Mutex
 	members map[shard.ID]*member
@@ -109,8 +112,10 @@ func (d *DB) Start(ctx context.Context, args shard.RaftMember) error {
 		return fmt.Errorf("the node has the member %+v", m.id)
 	default:
 		if err := d.create(args); err != nil {
+			d.failedStarts.Store(args.Shard, args.Identity)
 			return err
 		}
+		d.failedStarts.Delete(args.Shard)
 	}
 	d.member(args.Shard).adopt(args)
 	return nil
@@ -143,9 +148,15 @@ func (d *DB) Transfer(ctx context.Context, id shard.ID, to shard.Peer) error {
 // Delete implements shard.Raft.
 func (d *DB) Delete(ctx context.Context, id shard.ID) error {
 	defer d.lockShard(id)()
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	failed, hasFailed := d.failedStarts.LoadAndDelete(id)
 	m := d.member(id)
-	if m == nil || ctx.Err() != nil {
-		return ctx.Err()
+	if m == nil {
+		assert.That(!hasFailed || d.cfg.Ledger.mayDelete(failed.(shard.Identity)),
+			"Cairn deletes a member that may have started, and whose removal has not committed")
+		return nil
 	}
 	assert.That(d.cfg.Ledger.mayDelete(m.id), "Cairn deletes a member whose removal has not committed")
 	return d.retire(m, os.Remove)

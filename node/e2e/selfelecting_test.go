@@ -425,6 +425,27 @@ func TestSelfElectingMembersFollowNewAddresses(t *testing.T) {
 	}
 }
 
+// A Start that has failed, or was cancelled, may still create its member. The node of that member learns of the end of
+// the move long before the distant voters commit the removal.
+func TestSelfElectingMemberThatMayHaveStartedIsDeletedAfterItsRemoval(t *testing.T) {
+	c := startSelfElecting(t, 4, 3)
+	for _, p := range c.procs[1:3] {
+		c.machines[c.procs[0]].LinkTo(c.machines[p]).Delay = 100 * time.Millisecond
+	}
+	obstacle := c.dataOf(3) + "/0.log.new"
+	mustDo(t, os.Mkdir(obstacle, 0o700))
+	c.must("policy set orders constraints=-zone=z3")
+	c.awaitOutput("is a directory", "shard show orders/0")
+	c.must("policy set orders constraints=-zone=z4")
+	c.awaitCopies("db1", "db2", "db3")
+	c.awaitHealth(2)
+
+	mustDo(t, os.Remove(obstacle))
+	c.must("policy set orders constraints=-zone=z3")
+	c.awaitCopies("db1", "db2", "db4")
+	c.awaitHealth(2)
+}
+
 func TestSelfElectingShardWithOneCopyMovesUnderLoad(t *testing.T) {
 	c := startSelfElecting(t, 3, 1)
 	load := c.databaseTraffic("orders", 2)

@@ -9,6 +9,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/internal/stall"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/selfelecting"
 )
 
@@ -48,6 +49,9 @@ func (re *retirement) dispose(ctx context.Context) (kept bool, _ error) {
 		return false, err
 	}
 	if st == nil { // a crash may have left files behind
+		if err := re.retireUnconfirmed(ctx); err != nil {
+			return false, err
+		}
 		return false, stall.Explain(ctx, raft.Delete(ctx, c.shard))
 	}
 	d, err := c.readDescriptor(ctx)
@@ -56,7 +60,7 @@ func (re *retirement) dispose(ctx context.Context) (kept bool, _ error) {
 		err = re.ask(ctx, d, selfelecting.Retirement{Cluster: st.Cluster, Member: st.Member})
 	}
 	if err != nil {
-		return false, fmt.Errorf("member %d is kept until its removal has committed: %s", st.Member, reasonOf(err))
+		return false, keptError(st.Member, err)
 	}
 	_, keeperErr := c.group.keeper()
 	if keeperErr != nil && !errors.Is(keeperErr, errNoKeeper) {
@@ -75,4 +79,25 @@ func (re *retirement) dispose(ctx context.Context) (kept bool, _ error) {
 		}
 	}
 	return disposal == selfelecting.SetAside, stall.Explain(ctx, raft.Delete(ctx, c.shard))
+}
+
+// retireUnconfirmed gets the leader's consent for a member whose Start has an unknown outcome. That call may still
+// create the member, although the storage does not list it yet. The claim is locked.
+func (re *retirement) retireUnconfirmed(ctx context.Context) error {
+	claimed := re.claim.stored()
+	if claimed.MemberId == 0 || claimed.MemberExists {
+		return nil
+	}
+	d, err := re.copy.readDescriptor(ctx)
+	if err == nil && d != nil {
+		err = re.ask(ctx, d, selfelecting.Retirement{Cluster: desc.RaftCluster(d), Member: claimed.MemberId})
+	}
+	if err != nil {
+		return keptError(claimed.MemberId, err)
+	}
+	return nil
+}
+
+func keptError(member uint64, cause error) error {
+	return fmt.Errorf("member %d is kept until its removal has committed: %s", member, reasonOf(cause))
 }
