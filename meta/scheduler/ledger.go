@@ -219,8 +219,10 @@ func (s *Scheduler) advance(e *entry) {
 		s.advanceRebuild(e, r)
 		return
 	}
+	// A hand-over lasts until the successor reports that it leads, even if an answer has said so earlier. Until then,
+	// the planner would count the range for its former leader, or for no node, and would balance by wrong sums.
 	isLed := e.decision.Leader == 0 || r.leader == e.decision.Leader
-	if achieved(r.desc, &e.decision) && (e.leaderDone || isLed && len(e.filledInPlace) == 0) {
+	if achieved(r.desc, &e.decision) && isLed && (e.leaderDone || len(e.filledInPlace) == 0) {
 		s.countRepair(e)
 		s.end(e, Done, Describe(&e.decision))
 		return
@@ -529,7 +531,7 @@ func (s *Scheduler) OnAssigned(
 		}
 		e.lastStep, e.waitingFor, e.leaderDone = m.Doing, m.Waiting, m.Done
 		e.bytesSent, e.bytesTotal = m.BytesSent, m.BytesTotal
-	case achieved(s.ranges[id].desc, &e.decision) && (e.decision.Leader == 0 || e.decision.Leader == responder):
+	case achieved(s.ranges[id].desc, &e.decision) && e.hasHandedOver(s.ranges[id].desc, responder):
 		s.onAlreadyDone(e)
 	case m.GetDescriptor_().GetGeneration() > uint64(e.decision.Generation):
 		// The range has changed, so no leader will accept the assignment. The next pass decides again.
@@ -539,12 +541,17 @@ func (s *Scheduler) OnAssigned(
 	}
 }
 
-// onAlreadyDone handles an assignment that was refused because a former leader has done the work. The entry stays while
-// the reports still name that leader. Otherwise the planner would decide again, and might move the leadership twice.
+// hasHandedOver reports whether the decision names no leader, or whether that node leads. Either it has answered an
+// assignment itself, or the descriptor of the shard names it.
+func (e *entry) hasHandedOver(d *metapb.RangeDescriptor, responder base.NodeID) bool {
+	leader := e.decision.Leader
+	return leader == 0 || leader == responder || leader == base.NodeID(d.ShardLeader.GetNodeId())
+}
+
+// onAlreadyDone handles an assignment that was refused because a former leader has done the work.
 func (s *Scheduler) onAlreadyDone(e *entry) {
-	reported, n := s.ranges[e.id].leader, s.nodes[e.decision.Leader]
-	e.leaderDone = n == nil || reported == unknownLeader || reported == e.decision.Leader
-	if !e.leaderDone {
+	e.leaderDone = true
+	if n := s.nodes[e.decision.Leader]; n != nil && s.ranges[e.id].leader != e.decision.Leader {
 		n.nextReport = min(n.nextReport, s.now)
 	}
 }
