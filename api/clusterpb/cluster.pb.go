@@ -3092,6 +3092,7 @@ type IdentityResponse struct {
 	Address       string                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`
 	Incarnation   uint64                 `protobuf:"varint,6,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	StartId       uint64                 `protobuf:"fixed64,7,opt,name=start_id,json=startId,proto3" json:"start_id,omitempty"` // id of the current start
+	Provisional   bool                   `protobuf:"varint,8,opt,name=provisional,proto3" json:"provisional,omitempty"`         // the node serves, although `sys` has not recorded this start yet
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3173,6 +3174,13 @@ func (x *IdentityResponse) GetStartId() uint64 {
 		return x.StartId
 	}
 	return 0
+}
+
+func (x *IdentityResponse) GetProvisional() bool {
+	if x != nil {
+		return x.Provisional
+	}
+	return false
 }
 
 type InitRequest struct {
@@ -5395,7 +5403,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x12SplitRangeResponse\x122\n" +
 	"\x04left\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x04left\x124\n" +
 	"\x05right\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05right\"\x11\n" +
-	"\x0fIdentityRequest\"\xda\x01\n" +
+	"\x0fIdentityRequest\"\xfc\x01\n" +
 	"\x10IdentityResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x12\x17\n" +
@@ -5405,7 +5413,8 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\aversion\x18\x04 \x01(\tR\aversion\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12 \n" +
 	"\vincarnation\x18\x06 \x01(\x04R\vincarnation\x12\x19\n" +
-	"\bstart_id\x18\a \x01(\x06R\astartId\"\r\n" +
+	"\bstart_id\x18\a \x01(\x06R\astartId\x12 \n" +
+	"\vprovisional\x18\b \x01(\bR\vprovisional\"\r\n" +
 	"\vInitRequest\"F\n" +
 	"\fInitResponse\x12\x1d\n" +
 	"\n" +

@@ -17,7 +17,7 @@ import (
 //   - Generation, epoch and incarnation of a record never decrease. Records of the same generation are equal.
 //   - A node that has failed or left has a higher epoch than before, and a node that has left never returns.
 //   - Two nodes that have not left never have the same address.
-//   - A node serves only after its start was recorded.
+//   - A node serves only after its start was recorded, unless it has restarted and says that it serves provisionally.
 //   - A process that has refused a request because it was fenced does not serve before its record has changed.
 func Members() linearizability.Checker {
 	return linearizability.Checker{
@@ -182,7 +182,9 @@ func (m *members) addAnswer(op *linearizability.Op, resp *historypb.AskResponse)
 	if !resp.Served {
 		return
 	}
-	valueOf(m.served, resp.NodeId).observe(resp.Incarnation, struct{}{}, op)
+	if !resp.Provisional || resp.Incarnation == 1 {
+		valueOf(m.served, resp.NodeId).observe(resp.Incarnation, struct{}{}, op)
+	}
 	record, ok := m.records[resp.NodeId].newestBefore(op.Invoked)
 	if !ok || !mustNotServe(record.value) {
 		return

@@ -19,8 +19,8 @@ import (
 //	< 1 ok 0 7@3,a,c,1.2+4.3,9     range 7 at generation 3, [a, c), with replica 1 on node 2 and replica 4 on node 3;
 //	                               the next replica id is 9; _ is an empty key
 //	> 1 ask b                      read key b at one node; "fresh" for a linearizable read, "final" may follow
-//	< 1 ok 0 served 2.3            node 2 with incarnation 3 served; or "fenced 2.3", "refused 2.3"; the descriptor of
-//	                               the key's range may follow, and "leads" if the node leads it
+//	< 1 ok 0 served 2.3            node 2 with incarnation 3 served; or "provisional", "fenced", "refused";
+//	                               the descriptor of the key's range may follow, and "leads" if the node leads it
 const watchedKeyspace = 100
 
 // watchRequest creates the request of an observer. It returns false if the words are another request.
@@ -66,7 +66,8 @@ func watchAnswer(op *linearizability.Op, f []string) bool {
 		resp := &historypb.AskResponse{
 			NodeId:      uint64(number(node)),
 			Incarnation: uint64(number(inc)),
-			Served:      f[0] == "served",
+			Served:      f[0] == "served" || f[0] == "provisional",
+			Provisional: f[0] == "provisional",
 			Fenced:      f[0] == "fenced",
 		}
 		if len(f) > 2 {

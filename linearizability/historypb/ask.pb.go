@@ -135,6 +135,7 @@ type AskResponse struct {
 	Fenced        bool                   `protobuf:"varint,4,opt,name=fenced,proto3" json:"fenced,omitempty"`           // refused because the node is fenced
 	Refusal       string                 `protobuf:"bytes,5,opt,name=refusal,proto3" json:"refusal,omitempty"`          // error message if the read failed
 	Route         *clusterpb.Route       `protobuf:"bytes,6,opt,name=route,proto3" json:"route,omitempty"`              // newer routing information than the request had
+	Provisional   bool                   `protobuf:"varint,7,opt,name=provisional,proto3" json:"provisional,omitempty"` // after the read, the process still served without a recorded start
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -211,6 +212,13 @@ func (x *AskResponse) GetRoute() *clusterpb.Route {
 	return nil
 }
 
+func (x *AskResponse) GetProvisional() bool {
+	if x != nil {
+		return x.Provisional
+	}
+	return false
+}
+
 var File_linearizability_historypb_ask_proto protoreflect.FileDescriptor
 
 const file_linearizability_historypb_ask_proto_rawDesc = "" +
@@ -228,14 +236,15 @@ const file_linearizability_historypb_ask_proto_rawDesc = "" +
 	"\brange_id\x18\a \x01(\x04R\arangeId\x12\x1e\n" +
 	"\n" +
 	"generation\x18\b \x01(\x04R\n" +
-	"generation\"\xc1\x01\n" +
+	"generation\"\xe3\x01\n" +
 	"\vAskResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x16\n" +
 	"\x06served\x18\x03 \x01(\bR\x06served\x12\x16\n" +
 	"\x06fenced\x18\x04 \x01(\bR\x06fenced\x12\x18\n" +
 	"\arefusal\x18\x05 \x01(\tR\arefusal\x12-\n" +
-	"\x05route\x18\x06 \x01(\v2\x17.cairn.cluster.v1.RouteR\x05routeB4Z2github.com/cairndb/cairn/linearizability/historypbb\x06proto3"
+	"\x05route\x18\x06 \x01(\v2\x17.cairn.cluster.v1.RouteR\x05route\x12 \n" +
+	"\vprovisional\x18\a \x01(\bR\vprovisionalB4Z2github.com/cairndb/cairn/linearizability/historypbb\x06proto3"
 
 var (
 	file_linearizability_historypb_ask_proto_rawDescOnce sync.Once

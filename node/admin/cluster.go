@@ -21,8 +21,17 @@ type Cluster struct {
 
 func (s *Cluster) Identity(context.Context, *clusterpb.IdentityRequest) (*clusterpb.IdentityResponse, error) {
 	id := s.node.Identity()
-	return &clusterpb.IdentityResponse{ClusterId: id.ClusterID, NodeId: uint64(id.NodeID), StoreUuid: id.StoreUUID,
-		Version: id.Version, Address: id.Address, Incarnation: uint64(id.Incarnation), StartId: id.StartID}, nil
+	parts := s.node.Parts()
+	return &clusterpb.IdentityResponse{
+		ClusterId:   id.ClusterID,
+		NodeId:      uint64(id.NodeID),
+		StoreUuid:   id.StoreUUID,
+		Version:     id.Version,
+		Address:     id.Address,
+		Incarnation: uint64(id.Incarnation),
+		StartId:     id.StartID,
+		Provisional: parts != nil && parts.Members.IsProvisional(),
+	}, nil
 }
 
 func (s *Cluster) Init(ctx context.Context, _ *clusterpb.InitRequest) (*clusterpb.InitResponse, error) {

@@ -107,6 +107,8 @@ func TestServesWithoutSys(t *testing.T) {
 	c.wantWrites("without db1", true)
 	leader.start()
 	c.eventually(15*time.Second, func() error { return useKeyspace(leader.name) })
+	mustDo(t, checkProvisional(t, leader, true))
+	mustDo(t, checkProvisional(t, gateway, false))
 	serveUntil(*sysOutage)
 	if out, err := c.try("keyspace", "create", "other", "--single"); err == nil {
 		t.Fatalf("sys has kept its quorum: %s", out)
@@ -116,5 +118,18 @@ func TestServesWithoutSys(t *testing.T) {
 	if op := c.awaitEnd(restore); !strings.Contains(op.Outcome, "could not reach sys") {
 		t.Errorf("got %v, want that the restore has gone back", op)
 	}
+	c.eventually(time.Minute, func() error { return checkProvisional(t, leader, false) })
 	c.onEachLeader(c.wantNoLoss)
+}
+
+// checkProvisional returns an error unless the node says, as wanted, whether it serves provisionally.
+func checkProvisional(t *testing.T, p *proc, want bool) error {
+	id, err := clusterpb.NewClusterClient(dialRaw(t, p.addr)).Identity(t.Context(), &clusterpb.IdentityRequest{})
+	if err != nil {
+		return err
+	}
+	if id.Provisional != want {
+		return fmt.Errorf("%s says that it serves provisionally: got %t, want %t", p.name, id.Provisional, want)
+	}
+	return nil
 }

@@ -312,6 +312,8 @@ func (n *fakeNode) CheckServing() error {
 	return nil
 }
 func (n *fakeNode) IsFounding() bool { return n.founding }
+
+func (n *fakeNode) IsProvisional() bool { return false }
 func (n *fakeNode) AwaitService(ctx context.Context) error {
 	if n.awaitService != nil {
 		return n.awaitService(ctx)

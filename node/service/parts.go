@@ -122,6 +122,8 @@ type Members interface {
 	// IsFounding reports whether the node has just created its cluster, and does not serve until the first ranges are
 	// replicated to another node.
 	IsFounding() bool
+	// IsProvisional reports whether the node serves although `sys` has not recorded its start.
+	IsProvisional() bool
 }
 
 // Users keeps the users and roles of keyspaces, and those of the cluster. authz.Store implements it.

@@ -62,6 +62,7 @@ func (d Dialer) AskNode(ctx context.Context, req *historypb.AskRequest) (*histor
 	if after.NodeId != before.NodeId || after.Incarnation != before.Incarnation {
 		return nil, errAnotherProcess
 	}
+	resp.Provisional = after.Provisional
 	return resp, nil
 }
 
