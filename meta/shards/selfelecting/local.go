@@ -51,6 +51,9 @@ func (m *Member) OnRejoining(now base.Instant) {
 }
 
 func (m *Member) runLocalMember(f Facts) Step {
+	if !f.isListed() {
+		return whileRemoved(f)
+	}
 	// A volume that is mounted late may bring back a former member. If the database elects it, no leader can grant a
 	// new ID until it has stepped down, which is the first part of Discard.
 	if f.inCluster() && !f.hasOwnMember() && f.Local.Leader == f.Local.Member {
@@ -84,11 +87,22 @@ func (m *Member) runLocalMember(f Facts) Step {
 	return Step{Action: Start, Start: args}
 }
 
+// whileRemoved returns the step of a replica that has applied its own removal, and is about to be destroyed.
+func whileRemoved(f Facts) Step {
+	if f.Local != nil {
+		return Step{Action: Discard}
+	}
+	return Step{Reason: "the replica was removed from its range"}
+}
+
 // IsLost reports whether the local member may have forgotten a vote or an entry.
 //
 // A crash during the first Start leaves open whether the member has ever run. Such a member counts as lost only if the
 // cluster has had a leader. Otherwise a power failure could keep a new shard from ever starting.
 func (f *Facts) IsLost() bool {
+	if !f.isListed() {
+		return false
+	}
 	if f.hasOwnMember() {
 		return f.Local.Lost
 	}

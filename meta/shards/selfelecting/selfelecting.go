@@ -174,7 +174,10 @@ func (m *Member) lead(f Facts) Step {
 	return step
 }
 
-// memberID returns the ID that the local member should have.
+// isListed reports whether the descriptor lists the local replica.
+func (f *Facts) isListed() bool { return desc.Replica(f.Descriptor, f.Replica) != nil }
+
+// memberID returns the ID that the local member should have, or 0 if the replica is not listed.
 func (f *Facts) memberID() uint64 { return desc.MemberID(desc.Replica(f.Descriptor, f.Replica)) }
 
 // hasOwnMember reports whether the storage has the member that the descriptor lists for this node.
