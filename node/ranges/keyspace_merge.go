@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -37,20 +38,44 @@ func (m *Keyspaces) Merge(ctx context.Context, name string, key []byte, dryRun b
 		whole.End, whole.Generation = right.End, max(left.Generation, right.Generation)+2
 		return whole, nil
 	}
+	for tries := 1; ; tries++ {
+		left, right, err = m.align(ctx, key, left, right)
+		if err != nil {
+			return nil, err
+		}
+		whole, err := m.MergeNow(ctx, left, right)
+		if err == nil {
+			return whole, nil
+		}
+		aborted := status.Errorf(codes.Aborted, "merge of %s and %s aborted, and any changes are being reverted: %v",
+			base.RangeID(left.RangeId), base.RangeID(right.RangeId), err)
+		var stale *base.StaleGeneration
+		if !errors.As(err, &stale) || tries == alignTries {
+			return nil, aborted
+		}
+		// The planner may have moved one of the ranges. After a split or another merge, the caller has to decide again.
+		nextLeft, nextRight, err := m.neighbors(ctx, ks, key)
+		if err != nil || !desc.SameSpan(left, nextLeft) || !desc.SameSpan(right, nextRight) {
+			return nil, aborted
+		}
+		left, right = nextLeft, nextRight
+	}
+}
+
+// align tries to move right to the nodes of left, which holds key. It returns both ranges as they are afterwards.
+func (m *Keyspaces) align(
+	ctx context.Context, key []byte, left, right *metapb.RangeDescriptor,
+) (_, _ *metapb.RangeDescriptor, err error) {
 	for tries := 0; tries < alignTries && !desc.SameNodes(left, right); tries++ {
 		if err := m.cfg.Cluster.Align(ctx, right, left); err != nil {
-			return nil, err
+			return nil, nil, err
 		}
-		if left, right, err = m.neighbors(ctx, ks, key); err != nil {
-			return nil, err
+		left, right, err = m.neighbors(ctx, base.KeyspaceID(left.KeyspaceId), key)
+		if err != nil {
+			return nil, nil, err
 		}
 	}
-	whole, err := m.MergeNow(ctx, left, right)
-	if err != nil {
-		return nil, status.Errorf(codes.Aborted, "merge of %s and %s aborted, and any changes are being reverted: %v",
-			base.RangeID(left.RangeId), base.RangeID(right.RangeId), err)
-	}
-	return whole, nil
+	return left, right, nil
 }
 
 // neighbors returns the range that holds key and its right neighbor.

@@ -66,3 +66,48 @@ func TestMergeFollowsMovingNeighbor(t *testing.T) {
 		}
 	})
 }
+
+// changingNeighbors is a keyspace whose right range changes when a merge first tries to freeze it.
+type changingNeighbors struct {
+	movingNeighbors
+	changed *metapb.RangeDescriptor
+	freezes int
+}
+
+func (c *changingNeighbors) Write(
+	ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command,
+) (proto.Message, error) {
+	c.freezes++
+	if c.freezes > 1 {
+		return c.movingNeighbors.Write(ctx, ks, key, cmd)
+	}
+	c.right = c.changed
+	return nil, &base.StaleGeneration{Range: base.RangeID(c.right.RangeId), Current: c.right}
+}
+
+// The planner may move a range just as its merge starts. The merge then starts again, unless the bounds have changed.
+func TestMergeStartsAgainAfterMove(t *testing.T) {
+	for name, c := range map[string]struct {
+		end     []byte // of the right range, after its change
+		freezes int
+	}{
+		"move":  {end: nil, freezes: 2},
+		"split": {end: []byte("x"), freezes: 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			voters := []*metapb.Replica{{ReplicaId: 1, NodeId: 1, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}}
+			left := &metapb.RangeDescriptor{RangeId: 100, Generation: 1, End: []byte("m"), Replicas: voters}
+			right := &metapb.RangeDescriptor{RangeId: 101, Generation: 1, Start: left.End, Replicas: voters}
+			cluster := &changingNeighbors{
+				movingNeighbors: movingNeighbors{left: []*metapb.RangeDescriptor{left}, right: right},
+				changed:         desc.Clone(right),
+			}
+			cluster.changed.Generation++
+			cluster.changed.End = c.end
+			_, err := NewKeyspaces(KeyspacesConfig{Cluster: cluster}).Merge(t.Context(), "default", nil, false)
+			if cluster.freezes != c.freezes {
+				t.Errorf("the merge started %d times, want %d; it ended with: %v", cluster.freezes, c.freezes, err)
+			}
+		})
+	}
+}

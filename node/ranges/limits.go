@@ -29,8 +29,8 @@ const (
 	// quarantineProbeTime limits how long a transfer waits to learn whether its target is in quarantine. The answer
 	// takes two round trips.
 	quarantineProbeTime = time.Second
-	// alignTries limits how often a merge tries to bring two ranges onto the same nodes. An attempt fails if the
-	// planner moves the left range meanwhile. The planner rarely moves a range twice in a row.
+	// alignTries limits how often a merge tries to bring two ranges onto the same nodes, and how often it starts.
+	// An attempt fails if the planner moves a range meanwhile. The planner rarely moves a range twice in a row.
 	alignTries = 3
 	// MergeFreezeTimeout is how long a range may be frozen before its own leader determines the outcome of the merge
 	// and ends the freeze. It is longer than a merge may take.
