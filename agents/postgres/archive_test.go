@@ -346,6 +346,35 @@ func TestDatabaseOutlastsFullAndHangingRepository(t *testing.T) {
 // a server that archives renames the file, and can no longer send it.
 func TestStandbyThatMissedTwoPromotionsInOneSegmentCatchesUp(t *testing.T) {
 	c := startCluster(t, withRepository)
+	absent := c.promoteTwiceInOneSegment()
+	absent.start()
+	c.awaitRows("a,b")
+}
+
+// The primary still has that segment under the name of its own timeline. The standby must fetch it nevertheless.
+func TestStandbyFetchesSegmentWithTwoPromotions(t *testing.T) {
+	c := startCluster(t, withRepository)
+	absent := c.promoteTwiceInOneSegment()
+	c.primary().archiveAll()
+	absent.start()
+	c.awaitRows("a,b")
+	absent.wantLog("catching up from the archive", 1)
+	absent.wantLog("cloning the leader", 1) // when the group was created
+}
+
+// A backup leads only to the start of that segment, which the archive does not have yet.
+func TestCloneFromBackupPassesSegmentWithTwoPromotions(t *testing.T) {
+	c := startCluster(t, withRepository)
+	c.primary().backUp()
+	absent := c.promoteTwiceInOneSegment()
+	absent.start()
+	c.awaitRows("a,b")
+	absent.wantLog("restoring a backup", 1)
+}
+
+// promoteTwiceInOneSegment inserts the row a, kills a standby, promotes two others, and inserts the row b. It returns
+// that standby.
+func (c *cluster) promoteTwiceInOneSegment() (absent *machine) {
 	first := c.primary()
 	second, absent := c.others(first)[0], c.others(first)[1]
 	first.exec("insert into t values ('a')")
@@ -361,6 +390,5 @@ func TestStandbyThatMissedTwoPromotionsInOneSegmentCatchesUp(t *testing.T) {
 	p.exec("insert into t values ('b')")
 	c.Must(rig.Contains(p.exec("select string_agg(name, ' ') from pg_ls_waldir() where name like '00000002%'"),
 		".partial"))
-	absent.start()
-	c.awaitRows("a,b")
+	return absent
 }

@@ -36,7 +36,8 @@ type fetchProgress struct {
 	at       time.Time // when any of these last changed
 }
 
-// FetchAhead fetches the segments that the leader lacks, up to fetchAheadBytes beyond an LSN.
+// FetchAhead fetches the segments that the leader lacks, up to fetchAheadBytes beyond an LSN for which Leader.LacksWAL
+// holds.
 func (r *Rebuilder) FetchAhead(ctx context.Context, lsn uint64) error {
 	b, theirs, err := r.leader.queryWAL(ctx, r.leader.Session.Conn)
 	if err != nil {
@@ -59,8 +60,10 @@ func (r *Rebuilder) FetchAhead(ctx context.Context, lsn uint64) error {
 		r.local.Log().Info("catching up from the archive", "lsn", wal.FormatLSN(lsn))
 		return r.local.Record(durable.CatchUpBegan{At: at})
 	}
+	// The leader cannot send the segment of lsn, even if it has the file of that segment's last timeline.
+	canSend := func(start uint64) bool { return start > lsn && slices.Contains(theirs, b.Segment(start)) }
 	next := max(b.RoundDown(lsn), r.fetched.to)
-	for ; next < lsn+fetchAheadBytes+b.SegmentBytes && !slices.Contains(theirs, b.Segment(next)); next = r.fetched.to {
+	for ; next < lsn+fetchAheadBytes+b.SegmentBytes && !canSend(next); next = r.fetched.to {
 		if err := r.fetchSegment(ctx, r.local.Server(), b.Segment(next)); err != nil {
 			return err
 		}
