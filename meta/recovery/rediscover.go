@@ -357,10 +357,10 @@ func wholeCopies(all []*clusterpb.FoundCopy) []*clusterpb.FoundCopy {
 
 // doubtAbout returns why the copies of a shard may lack acknowledged writes, or "".
 //
-// A copy may be left over from a move, even at the latest epoch. So the number of copies proves nothing while enough
-// machines are absent to have acknowledged a write alone. Otherwise the copies suffice if they are as many as the
-// policy asks for. If a write needs a majority, a majority at the latest epoch suffices too. A storage does not tell an
-// observer from a voter, so that majority must remain without the observers.
+// A copy may be left over from a move, even at the latest epoch and position. So the number of copies proves nothing
+// while enough machines are absent to have acknowledged a write alone. Otherwise the copies suffice if they are as many
+// as the policy asks for. If a write needs a majority, a majority at the latest epoch suffices too. A storage does not
+// tell an observer from a voter, so that majority must remain without the observers.
 func (r *rediscovery) doubtAbout(s *clusterpb.FoundShard) string {
 	whole, latest := wholeCopies(s.Copies), latestEpoch(s.Copies...)
 	current := 0
@@ -382,28 +382,12 @@ func (r *rediscovery) doubtAbout(s *clusterpb.FoundShard) string {
 		return ""
 	case current == 0:
 		return "its newest copy is incomplete"
-	case countAtHighestPosition(whole) >= max(replicas+observers, 2): // a single copy may be a leftover
-		return ""
 	case r.absent > 0 && (!byMajority || r.absent > replicas/2):
 		return "the absent machines may have later writes"
 	case len(whole) >= replicas+observers && r.absent == 0, byMajority && current-observers > replicas/2:
 		return ""
 	}
 	return fmt.Sprintf("only %d of %d copies were found at its latest epoch", current, replicas+observers)
-}
-
-// countAtHighestPosition returns how many copies are known to end with the same, latest record.
-func countAtHighestPosition(copies []*clusterpb.FoundCopy) (count int) {
-	var highest leadership.Position
-	for _, c := range copies {
-		switch at := leadership.PositionOf(c.Position); {
-		case at.Compare(highest) > 0:
-			highest, count = at, 1
-		case at == highest && count > 0:
-			count++
-		}
-	}
-	return count
 }
 
 // AwaitRediscovery makes the record of a new group that of a restored one, of which no snapshot knows anything.

@@ -96,12 +96,12 @@ func TestRediscoveryNeedsProofOrConsent(t *testing.T) {
 			f.Group.ShardGroup.Acks = metapb.ShardAcks_SHARD_ACKS_ASYNC
 		}, "absent machines may have"},
 		{"copies that may be left over from a move", wholeAt(7, 7, 7), withoutTwoMore, "absent machines may have"},
-		{"all copies at one position", wholeAt(7, 7, 7), func(f *RediscoveryFacts) {
+		{"leftovers that end at the position of a copy", wholeAt(7, 7, 7), func(f *RediscoveryFacts) {
 			withoutTwoMore(f)
 			for _, c := range f.Copies {
 				c.Position = &metapb.ShardPosition{Epoch: 7, Offset: 90}
 			}
-		}, ""},
+		}, "absent machines may have"},
 		{"the only copy, which may be a leftover", wholeAt(7), func(f *RediscoveryFacts) {
 			withoutThird(f)
 			f.Policy.Replicas, f.Copies[0].Position = 1, &metapb.ShardPosition{Epoch: 7, Offset: 90}
