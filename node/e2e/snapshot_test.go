@@ -134,6 +134,8 @@ func TestStaleMajorityDoesNotLeadAfterRestore(t *testing.T) {
 	saved := c.saveCluster()
 	c.leaveBehind(0, "db2,db3,db4")
 	c.leaveBehind(1, "db3,db4,db5")
+	// If db3 has led all the time, the copies that were left behind may still follow it. A new epoch ends that.
+	c.awaitOutput("exit 0", "shard transfer orders/0 --to db4")
 	c.awaitOutput("exit 0", "shard transfer orders/0 --to db3")
 	c.wantAllKeys()
 
