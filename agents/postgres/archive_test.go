@@ -351,7 +351,7 @@ func TestStandbyThatMissedTwoPromotionsInOneSegmentCatchesUp(t *testing.T) {
 	c.awaitRows("a,b")
 }
 
-// The primary still has that segment under the name of its own timeline. The standby must fetch it nevertheless.
+// The primary still has that segment under the name of the current timeline. The standby must fetch it nevertheless.
 func TestStandbyFetchesSegmentWithTwoPromotions(t *testing.T) {
 	c := startCluster(t, withRepository)
 	absent := c.promoteTwiceInOneSegment()

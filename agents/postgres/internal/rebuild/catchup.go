@@ -36,8 +36,8 @@ type fetchProgress struct {
 	at       time.Time // when any of these last changed
 }
 
-// FetchAhead fetches the segments that the leader lacks, up to fetchAheadBytes beyond an LSN for which Leader.LacksWAL
-// holds.
+// FetchAhead fetches the segments that the leader lacks, up to fetchAheadBytes beyond an LSN. The caller has found,
+// with Leader.LacksWAL, that the leader cannot send the WAL at that LSN.
 func (r *Rebuilder) FetchAhead(ctx context.Context, lsn uint64) error {
 	b, theirs, err := r.leader.queryWAL(ctx, r.leader.Session.Conn)
 	if err != nil {
