@@ -216,6 +216,9 @@ type Status struct {
 	// Connection tells clients how to reach the shard's leader, for example as a URL. Cairn reads it from the leader,
 	// and shows it to every viewer, so it must not contain a secret.
 	Connection string
+	// Owns describes the keys of the shard in a few words, such as "slots 0-1365", if the database assigns keys to the
+	// shards itself. Cairn only displays the text.
+	Owns string
 	// FollowersOutdated reports that the leader cannot observe its followers now, so Followers is their last known
 	// state. Cairn then checks whether the other nodes can reach the database, as it does if no follower has caught up.
 	FollowersOutdated bool

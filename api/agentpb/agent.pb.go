@@ -1582,6 +1582,7 @@ type CopyStatus struct {
 	Needs             map[string]int64        `protobuf:"bytes,31,rep,name=needs,proto3" json:"needs,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // bytes by use
 	Accepted          uint64                  `protobuf:"varint,40,opt,name=accepted,proto3" json:"accepted,omitempty"`
 	Lineage           uint64                  `protobuf:"varint,41,opt,name=lineage,proto3" json:"lineage,omitempty"`
+	Owns              string                  `protobuf:"bytes,42,opt,name=owns,proto3" json:"owns,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1761,6 +1762,13 @@ func (x *CopyStatus) GetLineage() uint64 {
 		return x.Lineage
 	}
 	return 0
+}
+
+func (x *CopyStatus) GetOwns() string {
+	if x != nil {
+		return x.Owns
+	}
+	return ""
 }
 
 type Follower struct {
@@ -5436,7 +5444,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\x8c\a\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xa0\a\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -5468,7 +5476,8 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"conditions\x12;\n" +
 	"\x05needs\x18\x1f \x03(\v2%.cairn.agent.v1.CopyStatus.NeedsEntryR\x05needs\x12\x1a\n" +
 	"\baccepted\x18( \x01(\x04R\baccepted\x12\x18\n" +
-	"\alineage\x18) \x01(\x04R\alineage\x1a8\n" +
+	"\alineage\x18) \x01(\x04R\alineage\x12\x12\n" +
+	"\x04owns\x18* \x01(\tR\x04owns\x1a8\n" +
 	"\n" +
 	"NeedsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +

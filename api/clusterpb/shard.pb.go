@@ -677,10 +677,12 @@ type CopyStatus struct {
 	Database         string                  `protobuf:"bytes,22,opt,name=database,proto3" json:"database,omitempty"`     // see shard.Description.Name
 	Connection       string                  `protobuf:"bytes,30,opt,name=connection,proto3" json:"connection,omitempty"` // on the leader only; see shard.Status
 	BackupProblems   []*BackupProblem        `protobuf:"bytes,23,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"`
-	Guarantees       *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"`    // unset: the storage reports none
-	Damage           string                  `protobuf:"bytes,25,opt,name=damage,proto3" json:"damage,omitempty"`            // see shard.Status
-	Progressing      bool                    `protobuf:"varint,50,opt,name=progressing,proto3" json:"progressing,omitempty"` // work on the copy, such as a checkpoint or a rewind, has advanced within the last seconds
-	Raft             *RaftStatus             `protobuf:"bytes,51,opt,name=raft,proto3" json:"raft,omitempty"`                // set if the database elects its own leaders, and has answered
+	Guarantees       *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"`                       // unset: the storage reports none
+	Damage           string                  `protobuf:"bytes,25,opt,name=damage,proto3" json:"damage,omitempty"`                               // see shard.Status
+	Progressing      bool                    `protobuf:"varint,50,opt,name=progressing,proto3" json:"progressing,omitempty"`                    // work on the copy, such as a checkpoint or a rewind, has advanced within the last seconds
+	Raft             *RaftStatus             `protobuf:"bytes,51,opt,name=raft,proto3" json:"raft,omitempty"`                                   // set if the database elects its own leaders, and has answered
+	Owns             string                  `protobuf:"bytes,52,opt,name=owns,proto3" json:"owns,omitempty"`                                   // the keys of the shard, such as "slots 0-1365"; see shard.Status
+	MemoryBytes      uint64                  `protobuf:"varint,53,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"` // on the leader only: the memory that placement counts for each copy; 0: none is reported
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -874,6 +876,20 @@ func (x *CopyStatus) GetRaft() *RaftStatus {
 		return x.Raft
 	}
 	return nil
+}
+
+func (x *CopyStatus) GetOwns() string {
+	if x != nil {
+		return x.Owns
+	}
+	return ""
+}
+
+func (x *CopyStatus) GetMemoryBytes() uint64 {
+	if x != nil {
+		return x.MemoryBytes
+	}
+	return 0
 }
 
 // RaftStatus is a copy's member of the database's own Raft cluster. See shard.RaftStatus.
@@ -3093,7 +3109,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x124\n" +
-	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\x8c\a\n" +
+	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xc3\a\n" +
 	"\n" +
 	"CopyStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
@@ -3123,7 +3139,9 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"guarantees\x12\x16\n" +
 	"\x06damage\x18\x19 \x01(\tR\x06damage\x12 \n" +
 	"\vprogressing\x182 \x01(\bR\vprogressing\x120\n" +
-	"\x04raft\x183 \x01(\v2\x1c.cairn.cluster.v1.RaftStatusR\x04raft\"j\n" +
+	"\x04raft\x183 \x01(\v2\x1c.cairn.cluster.v1.RaftStatusR\x04raft\x12\x12\n" +
+	"\x04owns\x184 \x01(\tR\x04owns\x12!\n" +
+	"\fmemory_bytes\x185 \x01(\x04R\vmemoryBytes\"j\n" +
 	"\n" +
 	"RaftStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\x04R\acluster\x12\x16\n" +

@@ -189,6 +189,7 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 		FollowersOutdated: s.FollowersOutdated,
 		Archive:           EncodeArchive(s.Archive),
 		Connection:        s.Connection,
+		Owns:              s.Owns,
 		UpstreamRunning:   s.Upstream.Running,
 		UpstreamShutDown:  s.Upstream.ShutDown,
 		Followers: ConvertAll(s.Followers, func(f shard.Follower) *agentpb.Follower {
@@ -216,6 +217,7 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 		Guarantees:        decodeGuarantees(s.GetGuarantees()),
 		Archive:           decodeArchive(s.GetArchive()),
 		Connection:        s.GetConnection(),
+		Owns:              s.GetOwns(),
 		FollowersOutdated: s.GetFollowersOutdated(),
 		Usage: shard.Usage{
 			Requests: s.GetRequests(),

@@ -66,6 +66,7 @@ func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.Cop
 	c.backups.inspect(out, latest.Archive, readAt)
 	out.Progressing = isProgressing(c.conditions.latest())
 	out.Bytes = uint64(max(latest.Bytes, 0))
+	out.Owns = latest.Owns
 	work := describeFirst(latest.Conditions, shard.Condition.IsWork)
 	out.Waiting = cmp.Or(problem, latest.Conditions.Reason(shard.Down), waiting, work)
 	if status != nil && problem == "" {
@@ -79,6 +80,7 @@ func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.Cop
 	}
 	if out.Serves {
 		out.Connection = latest.Connection
+		out.MemoryBytes = uint64(max(latest.Usage.Needs[shard.UseMemory], 0))
 	}
 	return out
 }

@@ -119,8 +119,9 @@ type Observation struct {
 	// Fault is the reason why the server cannot accept writes, such as a full disk. A leader with a fault is
 	// shard.Blocked. A copy whose promotion has failed is not elected while its fault lasts.
 	Fault string
-	// Conditions, Requests and Upstream are as in shard.Status and shard.Usage.
+	// Conditions, Owns, Requests and Upstream are as in shard.Status and shard.Usage.
 	Conditions shard.Conditions
+	Owns       string
 	Requests   uint64
 	Upstream   shard.UpstreamStatus
 	// Traffic has the server's counters, without the requests of the driver. Its Series may stay 0. The kit adds up

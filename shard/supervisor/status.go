@@ -43,6 +43,7 @@ func (m *managedCopy) status() shard.Status {
 		Divergence: shard.Divergence{SetAside: v.ledger.SetAside, Reconciled: m.data.Reconciled()},
 		Usage:      shard.Usage{Requests: v.seen.Requests, Needs: m.needs(v)},
 		Upstream:   v.seen.Upstream,
+		Owns:       v.seen.Owns,
 	}
 	if v.assignment.Mode.Upstream != "" && (v.seenAt.IsZero() || !v.running()) { // it has not been asked yet
 		st.Upstream.Running = true
