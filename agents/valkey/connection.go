@@ -191,7 +191,7 @@ func (c *connection) info(ctx context.Context, sections ...any) (info, error) {
 const modulePrefix = "module:"
 
 func parseInfo(text string) info {
-	fields := info{}
+	fields := make(info, strings.Count(text, "\n"))
 	for line := range strings.Lines(text) {
 		key, value, ok := strings.Cut(strings.TrimSpace(line), ":")
 		if key == "module" { // there is one such line for each module

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"sync/atomic"
+	"time"
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
@@ -29,7 +30,8 @@ type follower struct {
 
 	repository string // the latest announcement.Repository that was stored
 
-	leaderSeen    tasks.Guarded[info] // the latest answer of a leader; never changed in place
+	leaderSeen    tasks.Guarded[info] // the latest detailed answer of a leader; never changed in place
+	leaderSeenAt  time.Time           // of leaderSeen
 	loginRefused  bool                // by the latest leader that has answered
 	triedPassword string              // of the latest login at a leader
 
@@ -74,8 +76,12 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 	if err := d.update(asking); err != nil {
 		return shard.Position{}, err
 	}
-	leader, err := d.connectTo(address, d.machine.peerLogins).info(asking,
-		"replication", "persistence", "memory", "modules")
+	sections := []any{"replication"}
+	needsDetails := !f.seen.isStreaming() || time.Since(f.leaderSeenAt) >= leaderDetailsInterval
+	if needsDetails {
+		sections = append(sections, "persistence", "memory", "modules")
+	}
+	leader, err := d.connectTo(address, d.machine.peerLogins).info(asking, sections...)
 	f.wait.update(leader, net.JoinHostPort(d.server.Host, strconv.Itoa(d.server.Port)))
 	password := d.machine.settings.Load().password
 	f.loginRefused = hasCode(err, "WRONGPASS") || err != nil && f.loginRefused && password == f.triedPassword
@@ -86,7 +92,10 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 	if !leader.isPrimary() {
 		return shard.Position{}, fmt.Errorf("%s is not a primary", address)
 	}
-	f.leaderSeen.Update(func(seen *info) { *seen = leader })
+	if needsDetails {
+		f.leaderSeen.Update(func(seen *info) { *seen = leader })
+		f.leaderSeenAt = time.Now()
+	}
 	want := source{address: address, user: replicationUser(c), password: d.machine.settings.Load().password}
 	want.tls, err = f.expectsTLS(asking, d.machine.settings.Load().TLS)
 	if err != nil {

@@ -88,6 +88,11 @@ type machine struct {
 // newCluster returns n machines that have not started. The first three found the cluster.
 func newCluster(t *testing.T, n int) *cluster {
 	t.Parallel()
+	return newSerialCluster(t, n)
+}
+
+// newSerialCluster is newCluster for a test that needs the whole host.
+func newSerialCluster(t *testing.T, n int) *cluster {
 	c := &cluster{name: "valkey", login: []redis.DialOption{redis.DialPassword(password)}}
 	c.Cluster = rig.New(t, rig.Config{
 		Tools:    tools,

@@ -21,6 +21,9 @@ const (
 	handshakeTimeout = 2 * time.Second
 	// peerTimeout limits a request to the leader. Each attempt to follow a leader that is cut off takes this long.
 	peerTimeout = 2 * time.Second
+	// leaderDetailsInterval is how often the agent of a replica that streams reads the memory and the modules of the
+	// primary. Only Inspect uses them, which runs as often.
+	leaderDetailsInterval = 5 * time.Second
 	// firstLeaseWait tells a call of Confirm that has overtaken the first lease from one for which that lease waits.
 	firstLeaseWait = 100 * time.Millisecond
 	// A primary that guards the only current copy delays writes for guardWithoutReplica, or for guardDuringSync while

@@ -81,7 +81,7 @@ func (m *managedCopy) endWork() {
 // watchConditions notices the conditions that change without an event, such as that of a long stall. It never waits for
 // the disk.
 func (m *managedCopy) watchConditions(ctx context.Context) {
-	for tasks.Wait(ctx, tasks.UpkeepInterval) == nil {
+	for tasks.Wait(ctx, tasks.UntilMultiple(tasks.UpkeepInterval)) == nil {
 		m.notifyOfChanges()
 	}
 }

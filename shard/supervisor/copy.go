@@ -67,6 +67,7 @@ type view struct {
 	seen        Observation
 	seenAt      time.Time // when the request for seen was sent; zero if process has never answered
 	silentSince time.Time // when the first request was sent that process has not answered
+	idleUntil   time.Time // until then, a probe can confirm seen; see idle.go
 
 	silence  silence
 	outage   outage
@@ -257,6 +258,7 @@ func (m *managedCopy) startRole(r role, c shard.Copy, run func(context.Context) 
 		v.role = r
 		v.assignment = c
 		v.failure = ""
+		v.idleUntil = time.Time{}
 		if r == leading {
 			v.outage = outage{}
 			v.findings = nil
@@ -266,7 +268,7 @@ func (m *managedCopy) startRole(r role, c shard.Copy, run func(context.Context) 
 		go m.watchConditions(ctx)
 		go m.inspectRegularly(ctx)
 		go func() {
-			for tasks.Wait(ctx, tasks.UpkeepInterval) == nil {
+			for tasks.Wait(ctx, tasks.UntilMultiple(tasks.UpkeepInterval)) == nil {
 				m.warnings.Set(topicSpace, disk.CheckSpace(m.server.Dir))
 				if err := m.save(); err != nil {
 					m.warnings.Setf(topicState, "cannot store the state of the copy: %v"+checkDirectory, err)
@@ -417,6 +419,7 @@ func (m *managedCopy) attach(p serverProcess, driver Driver) {
 		v.seen = Observation{}
 		v.seenAt = time.Time{}
 		v.silentSince = time.Time{}
+		v.idleUntil = time.Time{}
 		v.silence = silence{}
 		v.findings = nil
 		v.hadFollower = false
@@ -454,6 +457,10 @@ func (m *managedCopy) observe(ctx context.Context) (o Observation, err error) {
 	m.view.Update(func(v *view) {
 		v.ledger.observe(o)
 		o.Position = v.ledger.Reached
+		v.idleUntil = time.Time{}
+		if o.isIdleSince(v.seen) {
+			v.idleUntil = sentAt.Add(idleInterval)
+		}
 		v.seen = o
 		v.seenAt = sentAt
 		v.resigned = v.resigned && o.Fault != ""

@@ -81,8 +81,8 @@ func dataDirOf(cfg *Config, s Server) *datadir.Dir {
 // label records what the data of the running server is worth. It leaves a volume alone that was mounted over the files
 // of that server.
 func (m *managedCopy) label(w datadir.Worth) {
-	if m.data.IsFamiliar() {
-		m.data.SetLabel(m.view.Load().ledger.Epoch, w)
+	if e := m.view.Load().ledger.Epoch; !m.data.HasWritten(e, w) && m.data.IsFamiliar() {
+		m.data.SetLabel(e, w)
 	}
 }
 

@@ -17,7 +17,8 @@
 //	}
 //
 // A database that acknowledges a write only when a majority has it should also implement [Synchronous]. An
-// [Interrupter] ends a command that runs for too long, and an [Inspector] tests whether a server could take over.
+// [Interrupter] ends a command that runs for too long, and an [Inspector] tests whether a server could take over. A
+// [Prober] saves CPU time on a machine with many idle copies.
 //
 // The storage guarantees the following, whatever the driver does:
 //

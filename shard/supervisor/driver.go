@@ -86,6 +86,15 @@ type Inspector interface {
 	Inspect(context.Context) (shard.Conditions, error)
 }
 
+// Prober is an optional interface of a Driver. It makes the regular looks at an idle server cheaper. A server is idle
+// if it is healthy, and neither Requests nor Traffic.Requests has changed between two observations.
+type Prober interface {
+	// Probe asks the server whether Position, Primary, Streaming and Acked are still as the latest Observe has returned
+	// them. It must wait for the server's answer, and fail like Observe. The kit calls Observe at once unless the
+	// result is true, and otherwise every two seconds.
+	Probe(context.Context) (isUnchanged bool, _ error)
+}
+
 // Observation is the state of a server.
 type Observation struct {
 	// Position is the last record that the server holds. Unless the storage is volatile, that record is synced.

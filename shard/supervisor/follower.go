@@ -61,7 +61,7 @@ func (f *follower) run(ctx context.Context) error {
 			}
 			v.outage.isStuck = !stuckSince.IsZero() && time.Since(stuckSince) > hungFactor*m.cfg.UnresponsiveAfter
 		})
-		pause := followInterval
+		pause := tasks.UntilMultiple(followInterval)
 		switch {
 		case ctx.Err() != nil:
 		case streaming:
@@ -192,5 +192,5 @@ func (f *follower) observe(ctx context.Context) (Observation, error) {
 	if err := f.copy.ensureDetached(ctx); err != nil {
 		return Observation{}, err
 	}
-	return f.copy.observe(ctx)
+	return f.copy.refresh(ctx)
 }

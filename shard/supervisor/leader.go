@@ -246,7 +246,7 @@ func (m *managedCopy) watchLeader(ctx context.Context, counted shard.Copy) error
 					return false, last
 				} else if last == nil {
 					counted = next
-					o, last = m.observe(ctx)
+					o, last = m.refresh(ctx)
 				}
 				return last == nil, m.exitError()
 			})
@@ -270,7 +270,7 @@ func (m *managedCopy) watchLeader(ctx context.Context, counted shard.Copy) error
 		m.deductSent(c, o, followers)
 		m.publishFollowers(followers)
 		m.view.Update(func(v *view) { v.generation = counted.Generation })
-		if err := m.pause(ctx, interval); err != nil {
+		if err := m.pause(ctx, tasks.UntilMultiple(interval)); err != nil {
 			return err
 		}
 	}

@@ -28,6 +28,9 @@ const (
 	// answer, it no longer names that leader to clients.
 	followInterval   = 500 * time.Millisecond
 	leaderSeenWithin = 2 * time.Second
+	// idleInterval is how often the kit observes an idle server whose driver is a Prober. It delays only what a probe
+	// does not show, such as the first reads of a client, or a failed snapshot.
+	idleInterval = 2 * time.Second
 	// connectWithin is how long a server may take to begin a copy. A primary may first wait for other replicas.
 	connectWithin = 15 * time.Second
 	// caughtUpWithin is the lag up to which a follower has caught up. It allows for replicas that acknowledge only once

@@ -49,6 +49,8 @@ type world struct {
 	kind
 	// hidesMembers makes the drivers implement no more than Driver.
 	hidesMembers bool
+	// probes makes them implement Prober too.
+	probes bool
 
 	mu        sync.Mutex
 	machines  map[string]*machine // by the address of the server
@@ -70,6 +72,8 @@ type machine struct {
 	starts, kills int     // by an agent
 	toldOrderly   bool    // the argument of the latest Command
 	ledgerFails   bool    // set it with failLedger
+	observations  int     // by a probingDriver
+	requests      uint64  // that a probingDriver reports
 	findings      shard.Conditions
 	conditions
 }
@@ -359,6 +363,9 @@ func (a *agentRun) newDriver(s Server) (Driver, error) {
 	defer m.world.lock()()
 	a.openDrivers++
 	m.require(a.openDrivers <= 2, "the drivers of former servers are not closed")
+	if m.world.probes {
+		return &probingDriver{driver: &driver{agent: a, server: s}}, nil
+	}
 	if d := (&driver{agent: a, server: s}); !m.world.hidesMembers {
 		return d, nil
 	}

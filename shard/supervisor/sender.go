@@ -42,13 +42,16 @@ func (m *managedCopy) startPacing(ctx context.Context) (stop func()) {
 		isUrgent := false // it outlasts a sender, because pacing may be why that transfer has failed
 		for before := m.view.Load(); ctx.Err() == nil; {
 			v, pause := m.view.Load(), tasks.Aligned(tasks.Tick)
-			if v.followers == nil || slices.ContainsFunc(v.followers, lags) {
+			expectsSender := v.followers == nil || slices.ContainsFunc(v.followers, lags)
+			if expectsSender {
 				pause = senderPoll
 			} else {
 				isUrgent = false
 			}
-			for _, pid := range m.senders(v.process) {
-				isUrgent = m.pace(ctx, pid, before.seen, isUrgent)
+			if expectsSender || len(v.seen.Sending.Receivers) > 0 { // the search reads a file for each thread
+				for _, pid := range m.senders(v.process) {
+					isUrgent = m.pace(ctx, pid, before.seen, isUrgent)
+				}
 			}
 			before = m.view.Load()
 			_ = tasks.Wait(ctx, pause)

@@ -82,6 +82,12 @@ func (d *Dir) Label() Label { return readLabel(d.labelFile()) }
 // does not touch the disk.
 func (d *Dir) Reconciled() shard.Epoch { return d.written.Load().Epoch }
 
+// HasWritten reports whether the agent's latest label has this epoch and worth. It does not touch the disk.
+func (d *Dir) HasWritten(e shard.Epoch, w Worth) bool {
+	written := d.written.Load()
+	return written.Epoch == e && written.Worth == w
+}
+
 // IsFamiliar reports whether the directory is the one that the agent has last labelled. That is also assumed if neither
 // has a label, as after an upgrade from version 0.4.
 func (d *Dir) IsFamiliar() bool { return d.Label() == d.written.Load() }
@@ -99,7 +105,7 @@ func (d *Dir) HasOtherData() bool {
 //
 // A full disk must not prevent a failover. So if the label cannot be written, it is removed, which needs no space.
 func (d *Dir) SetLabel(e shard.Epoch, w Worth) {
-	if old := d.written.Load(); old.Epoch == e && old.Worth == w && d.IsFamiliar() {
+	if d.HasWritten(e, w) && d.IsFamiliar() {
 		return
 	}
 	l := Label{ID: rand.Text(), Epoch: e, Worth: w}

@@ -58,6 +58,12 @@ func Aligned(interval time.Duration) time.Duration {
 	return now.Add(interval + interval/2).Truncate(interval).Sub(now)
 }
 
+// UntilMultiple is like Aligned for a task that must never pause for longer than its interval.
+func UntilMultiple(interval time.Duration) time.Duration {
+	now := time.Now()
+	return now.Add(interval).Truncate(interval).Sub(now)
+}
+
 // Wait returns after a duration, or with the error of ctx when that ends.
 func Wait(ctx context.Context, d time.Duration) error {
 	select {
