@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -24,6 +25,12 @@ type backupView struct {
 	Damaged  bool   `json:"damaged"`
 }
 
+// listedBackupView is an element of the output of cairn shard backup ls.
+type listedBackupView struct {
+	Shard string `json:"shard"`
+	*backupView
+}
+
 // backupStatusView is the part of cairn shard show about backups. Times that are unknown or do not apply are left out.
 type backupStatusView struct {
 	Repository      string      `json:"repository"`
@@ -39,45 +46,56 @@ type backupStatusView struct {
 
 func newShardBackupLs(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
-		Use: "ls SHARD", Aliases: []string{"list"},
-		Short: "List the backups of a shard",
+		Use: "ls (SHARD | GROUP)", Aliases: []string{"list"},
+		Short: "List the backups of a shard, or of all shards of a group",
 		Long: `List the complete backups in the repository of a shard, oldest first. This works without a leader too.
 
 A backup is outdated if the archived log does not lead from it to the present data, for example after a major
 upgrade. A backup is damaged if some of its data has failed a check. cairn shard show prints the times to which the
 other backups can be restored.`,
 		Example: `  cairn shard backup ls pg/0
+  cairn shard backup ls valkey
   cairn shard backup ls pg/0 -o json | jq -r 'last.finished'`,
 		Args: cobra.ExactArgs(1),
 	}
-	cli.CompleteArgs(c, e, listShards)
+	cli.CompleteArgs(c, e, listShardsAndGroups)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		group, n, err := findShard(ctx, cl, args[0])
+		shards, err := findShards(ctx, cl, args[0])
 		if err != nil {
 			return err
 		}
-		resp, err := cl.ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: group, Shard: n})
-		if err != nil {
+		views, rows := []listedBackupView{}, [][]string{{"SHARD", "BACKUP", "KIND", "STARTED", "FINISHED", "SIZE"}}
+		err = shards.each(ctx, out.nodes, func(id uint32) error {
+			ctx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
+			defer cancel()
+			resp, err := cl.ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: shards.group, Shard: id})
+			if err == nil && len(resp.Backups) == 0 && !shards.isSingle() { // a missing row is easily overlooked
+				rows = append(rows, []string{shards.name(id), "none", "-", "-", "-", "-"})
+			}
+			for _, b := range resp.GetBackups() {
+				v := listedBackupView{shards.name(id), toBackupView(b)}
+				views, rows = append(views, v), append(rows, v.cells())
+			}
+			return err
+		})
+		if err != nil && shards.isSingle() {
 			return err
 		}
-		views, rows := []*backupView{}, [][]string{{"BACKUP", "KIND", "STARTED", "FINISHED", "SIZE"}}
-		for _, b := range resp.Backups {
-			v := toBackupView(b)
-			kind := v.Kind
-			if v.Outdated {
-				kind += ", outdated"
-			}
-			if v.Damaged {
-				kind += ", damaged"
-			}
-			views, rows = append(views, v), append(rows, []string{
-				v.Name, kind, v.Started, v.Finished, base.FormatBytes(v.Bytes),
-			})
-		}
-		return out.Rows(views, rows)
+		return cmp.Or(shards.printRows(out, views, rows), err)
 	}
-	runWithClient(c, e, cli.ChangeTimeout, action)
+	runWithClient(c, e, groupTimeout, action)
 	return c
+}
+
+func (v listedBackupView) cells() []string {
+	kind := v.Kind
+	if v.Outdated {
+		kind += ", outdated"
+	}
+	if v.Damaged {
+		kind += ", damaged"
+	}
+	return []string{v.Shard, v.Name, kind, v.Started, v.Finished, base.FormatBytes(v.Bytes)}
 }
 
 // toBackupView returns nil for nil.

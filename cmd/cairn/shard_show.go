@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"math"
 	"slices"
 	"strings"
 
@@ -27,6 +26,8 @@ func newShardLs(e cli.Env) *cobra.Command {
 		Short: "List the shards of a group",
 		Long: `List the shards of a group, as their nodes report them now. EPOCH increases with each new leader.
 The shards of a partitioned group are sorted by key. Each owns the keys or hashes from START to just before END.
+If the database assigns the keys itself, OWNS describes those of each shard, and MEMORY is what placement counts for
+each of its copies. QPS is the number of requests per second.
 
 STATE:
   led           a copy serves clients
@@ -41,22 +42,13 @@ STATE:
 	}
 	cli.CompleteArgs(c, e, listShardGroups)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		shards, err := fetchShards(ctx, cl, args[0])
+		if err != nil {
+			return err
+		}
 		var views []shardView
-		for first, more := uint32(0), true; more; {
-			reqCtx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
-			resp, err := cl.ListShards(reqCtx, &clusterpb.ListShardsRequest{
-				Group: args[0],
-				First: first,
-				Limit: math.MaxUint32,
-			})
-			cancel()
-			if err != nil {
-				return err
-			}
-			for _, st := range resp.Shards {
-				views = append(views, toShardView(st))
-			}
-			first, more = resp.Next, resp.Next != 0
+		for _, st := range shards {
+			views = append(views, toShardView(st))
 		}
 		if len(views) > 0 && views[0].Span != nil {
 			slices.SortFunc(views, func(a, b shardView) int {
@@ -134,6 +126,10 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 	if len(views) > 0 && views[0].Span != nil {
 		rows[0] = append(rows[0], "START", "END")
 	}
+	showsOwned := slices.ContainsFunc(views, func(v shardView) bool { return v.Owns != "" })
+	if showsOwned {
+		rows[0] = append(rows[0], "MEMORY", "OWNS")
+	}
 	for _, v := range views {
 		leader := "-"
 		if v.Leader != 0 {
@@ -151,6 +147,13 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 		}
 		if v.Span != nil {
 			row = append(row, v.Span.cells()...)
+		}
+		if showsOwned {
+			memory := "-"
+			if v.Memory > 0 {
+				memory = base.FormatBytes(v.Memory)
+			}
+			row = append(row, memory, orDash(oneLine(v.Owns)))
 		}
 		rows = append(rows, row)
 	}

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -29,6 +30,9 @@ type shardView struct {
 	InSync    []uint64 `json:"in_sync,omitempty"`  // only for a shard with an in-sync set
 	Upstream  string   `json:"upstream,omitempty"` // the foreign primary that the shard follows
 	splitsView
+
+	Owns   string `json:"owns,omitempty"`         // the keys of the shard, in the words of its database
+	Memory uint64 `json:"memory_bytes,omitempty"` // what placement counts for each copy, according to the leader
 
 	// Only in cairn shard show.
 	Members    []copyView        `json:"members,omitempty"`
@@ -69,9 +73,11 @@ func toShardView(st *clusterpb.ShardStatus) shardView {
 	}
 	for _, c := range st.Copies {
 		v.Bytes = max(v.Bytes, c.Bytes)
+		v.Owns = cmp.Or(v.Owns, c.Owns)
 	}
 	if c := shardstatus.Leader(st); c != nil {
 		v.Leader, v.Endpoint, v.QPS = l.NodeId, l.Endpoint, c.Rate
+		v.Memory = c.MemoryBytes
 	}
 	return v
 }

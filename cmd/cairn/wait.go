@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -118,20 +119,29 @@ func (w waitFlags) follow(
 func awaitOperation(
 	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, id uint64, limit time.Duration, out printer,
 ) error {
+	last, err := watchOperation(ctx, e, cl, id, limit, out)
+	if last == nil {
+		return err
+	}
+	return cmp.Or(out.operation(last), err)
+}
+
+// watchOperation shows the progress of an operation, and returns its last record, or nil if it has not seen the end. It
+// returns an error with an exit code unless the operation has succeeded.
+func watchOperation(
+	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, id uint64, limit time.Duration, out printer,
+) (*metapb.Operation, error) {
 	progress := newProgress(e.Err, out.nodes)
 	last, err := await.Operation(ctx, cl, id, limit, progress.show)
 	progress.end()
 	if err != nil {
-		return withExitCode(err)
-	}
-	if err := out.operation(last); err != nil {
-		return err
+		return nil, withExitCode(err)
 	}
 	if last.State != metapb.OperationState_OPERATION_STATE_DONE {
-		return cli.ExitErrorf(exitUnsuccessful,
+		return last, cli.ExitErrorf(exitUnsuccessful,
 			"operation %d did not succeed: %s", id, out.nodes.WithNames(last.Outcome))
 	}
-	return nil
+	return last, nil
 }
 
 // withExitCode gives an error of the packages await and provision the exit code that the commands describe for it.

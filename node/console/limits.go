@@ -46,7 +46,8 @@ const (
 	maxPeerLists = 48
 	// maxEndedOperations limits the ended operations in the view.
 	maxEndedOperations = 30
-	// maxKeyBytes limits the start key of a range in the view. The key only helps the user to recognize the range.
+	// maxKeyBytes limits the start key of a range in the view, and the description of a shard's keys. Both only help
+	// the user to recognize the range.
 	maxKeyBytes = 64
 
 	// historySpan is how far the history reaches back, unless its frames exceed historyBytes. A view of 100,000 shards

@@ -119,6 +119,8 @@ func (s *sample) describeRange(d *metapb.RangeDescriptor, keyspace string) range
 			e.Span = "from " + formatBound(d, d.Start, "the start") + " to " + formatBound(d, d.End, "the end")
 			e.Hot = s.survey.hot[d.RangeId]
 		}
+		before, _ := s.previous[key("range", d.RangeId)].(rangeEntry)
+		e.Owns = cmp.Or(s.survey.owns[d.RangeId], before.Owns)
 		e.Leader = d.ShardLeader.GetNodeId()
 		// Without a leader of `sys`, the cluster may have lost its majority. Shards then still fail over, but the index
 		// cannot record their new leaders.

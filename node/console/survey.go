@@ -20,6 +20,7 @@ type survey struct {
 	leaders map[uint64]uint64                        // by range: the leader's node
 	usage   map[uint64]usageEntry                    // by range
 	hot     map[uint64]bool                          // by range: splits cannot spread the load of its shard
+	owns    map[uint64]string                        // by range: the description of its shard's keys
 	stuck   map[uint64]string                        // by range: why it cannot move
 	events  []event
 	omitted uint64            // number of events that were left out
@@ -41,6 +42,7 @@ func newSurvey(r *inspect.Result, after map[uint64]uint64) *survey {
 		leaders:   map[uint64]uint64{},
 		usage:     map[uint64]usageEntry{},
 		hot:       map[uint64]bool{},
+		owns:      map[uint64]string{},
 		databases: map[string]databaseEntry{},
 		stuck:     map[uint64]string{},
 		problems:  r.Cluster.Status.GetDiagnosis().GetProblems(),
@@ -81,7 +83,9 @@ func (s *survey) mergeCopies(answers []inspect.Answer) {
 				if c.Serves {
 					s.serving[id], s.hot[id] = c.NodeId, c.Hot
 				}
+				s.owns[id] = cmp.Or(s.owns[id], c.Owns[:min(len(c.Owns), maxKeyBytes)])
 				usage := s.usage[id]
+				usage.Memory = max(usage.Memory, round(float64(c.MemoryBytes)))
 				usage.Bytes = max(usage.Bytes, round(float64(c.Bytes)))
 				if _, ok := s.databases[shard.Descriptor_.GetShard().GetGroup()]; ok && c.Serves {
 					usage.Lag = lagByNode(shard.Descriptor_, c.Followers)

@@ -115,12 +115,15 @@ type rangeEntry struct {
 
 	Span string `json:"span,omitempty"` // describes the keys or hashes of a shard, if its group is partitioned
 	Hot  bool   `json:"hot,omitempty"`  // its load is above split_load, and splits cannot spread it
+	Owns string `json:"owns,omitempty"` // see shard.Status; set once a survey has found it
 }
 
 // usageEntry has the key "usage/RANGE". Its numbers have two significant digits.
 type usageEntry struct {
 	Rate  float64 `json:"rate"`
 	Bytes float64 `json:"bytes,omitempty"` // of a shard's largest copy
+	// Memory is the memory that placement counts for each copy of a shard, in bytes, if its leader reports that.
+	Memory float64 `json:"memory,omitempty"`
 	// Lag has, by node, the bytes that a follower in a database has not applied. It omits a lag that is unknown.
 	Lag map[uint64]float64 `json:"lag,omitempty"`
 }

@@ -40,6 +40,7 @@ export interface Entries {
     shard?: number
     start?: string
     span?: string
+    owns?: string
     hot?: boolean
     voters: number[]
     learners?: number[]
@@ -56,7 +57,7 @@ export interface Entries {
     sharedZone?: string
     upstream?: string
   }
-  usage: { rate: number; bytes?: number; lag?: Record<number, number> }
+  usage: { rate: number; bytes?: number; memory?: number; lag?: Record<number, number> }
   operation: {
     title: string
     kind: string

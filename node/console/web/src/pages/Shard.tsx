@@ -35,8 +35,8 @@ function Details({ range }: { range: Range }) {
   return (
     <Page title={range.name} headline={`r${range.id} ${condition(range)}.`} command={`cairn ${range.kind === 'shards' ? 'shard' : 'range'} why ${range.name}`}>
       <Facts facts={{
-        [range.kind === 'shards' ? 'Group' : 'Keyspace']: range.keyspace, 'From key': range.start, Span: range.span, Epoch: range.epoch, Size: usage?.bytes && bytes(usage.bytes),
-        Load: usage && `${number(usage.rate)} requests/s`, Constraints: constraintsOf(range) ?? 'none',
+        [range.kind === 'shards' ? 'Group' : 'Keyspace']: range.keyspace, 'From key': range.start, Span: range.span, Owns: range.owns, Epoch: range.epoch, Size: usage?.bytes && bytes(usage.bytes),
+        Memory: usage?.memory && bytes(usage.memory), Load: usage && `${number(usage.rate)} requests/s`, Constraints: constraintsOf(range) ?? 'none',
       }} />
       <div class="two lead">
         <div>

@@ -15,7 +15,7 @@ import { servedText } from './Overview'
 const PAGE = 50 // rows of the table
 
 const trouble = (r: Range) => (!r.served ? 5 : r.stuck || isAlone(r) ? 4 : r.learners ? 3 : r.violates ? 2 : r.live < r.voters.length || r.paused || r.hot ? 1 : 0)
-const ORDERS: Record<string, (range: Range) => number> = { load: lensValue('load'), size: lensValue('size'), epoch: r => r.epoch ?? 0 }
+const ORDERS: Record<string, (range: Range) => number> = { load: lensValue('load'), size: lensValue('size'), epoch: r => r.epoch ?? 0, memory: r => usageOf(r)?.memory ?? 0 }
 
 /** Shards answers: where is each shard or range, and which are not as they should be? */
 export function Shards() {
@@ -32,6 +32,7 @@ export function Shards() {
   }, [c, kind, param('q'), param('at'), sort, sort && state.timeline.position])
   const shown = Number(param('rows')) || PAGE
   const groups = useMemo(() => (shards ? partitionedGroups() : []), [c, shards])
+  const hasMemory = hits.slice(0, shown).some(r => usageOf(r)?.memory)
 
   const served = c.troubled.filter(r => r.kind === kind && r.served)
   const [short, stuck] = [served.filter(r => r.live < r.voters.length).length, served.filter(r => r.stuck).length]
@@ -60,9 +61,9 @@ export function Shards() {
       <section>
         <table class="list">
           <thead>
-            <tr><th>{shards ? 'Shard' : 'Range'}</th><th>Copies</th>{shards && sortable('epoch', 'Epoch')}{shards && sortable('size', 'Size')}{sortable('load', 'Requests/s')}<th>Note</th></tr>
+            <tr><th>{shards ? 'Shard' : 'Range'}</th><th>Copies</th>{shards && sortable('epoch', 'Epoch')}{shards && sortable('size', 'Size')}{hasMemory && sortable('memory', 'Memory')}{sortable('load', 'Requests/s')}<th>Note</th></tr>
           </thead>
-          <tbody>{hits.slice(0, shown).map(range => <Line key={range.id} range={range} />)}</tbody>
+          <tbody>{hits.slice(0, shown).map(range => <Line key={range.id} range={range} hasMemory={hasMemory} />)}</tbody>
         </table>
         {hits.length > shown && <p class="foot">{number(hits.length - shown)} more. <button class="text" onClick={() => setParams({ rows: `${shown + PAGE}` })}>Show {PAGE} more</button>, or filter.</p>}
         {match && hits.length === 0 && <p class="foot">Nothing matches “{param('q')}”. <button class="text" onClick={() => setParams({ q: '' })}>Clear the filter</button></p>}
@@ -99,11 +100,11 @@ function note(r: Range) {
   return r.voters.some(id => isLeaving(node.get(id))) ? 'Waits for its turn to move' : ''
 }
 
-function Line({ range }: { range: Range }) {
+function Line({ range, hasMemory }: { range: Range; hasMemory: boolean }) {
   const usage = usageOf(range)
   return (
     <tr>
-      <td><a href={href(rangePath(range))}><b>{range.name}</b></a> {range.kind === 'ranges' && <span class="soft long">{range.keyspace} {range.start}</span>}{range.span && <span class="soft x">{range.span}</span>}</td>
+      <td><a href={href(rangePath(range))}><b>{range.name}</b></a> {range.kind === 'ranges' && <span class="soft long">{range.keyspace} {range.start}</span>}{(range.owns ?? range.span) && <span class="soft x">{range.owns ?? range.span}</span>}</td>
       <td class="copies">
         {holders(range).map(id => (
           <span>
@@ -113,6 +114,7 @@ function Line({ range }: { range: Range }) {
         ))}
       </td>
       {range.kind === 'shards' && <><td class="r x">{range.epoch}</td><td class="r x">{usage ? bytes(usage.bytes ?? 0) : '–'}</td></>}
+      {hasMemory && <td class="r x">{usage?.memory ? bytes(usage.memory) : '–'}</td>}
       <td class="r x">{usage ? number(usage.rate) : '–'}</td>
       <td><Linked text={note(range)} /></td>
     </tr>
