@@ -20,6 +20,16 @@ func TestConnectionStringUsesVirtualIPOrSentinels(t *testing.T) {
 	}
 }
 
+func TestClientsOfShardsGetSeedsAndValkeyCLIGetsServer(t *testing.T) {
+	v := profile.Values{App: "shop", Shards: 12, RootsFile: "ca.crt", Leader: "10.0.0.2:6379"}
+	v.Addresses = map[string][]string{"sentinel": {"10.0.0.1:26379", "10.0.0.2:26379"}}
+	const want = `rediss://shop@10.0.0.1:26379,10.0.0.2:26379
+valkey-cli -c --cacert 'ca.crt' --no-auth-warning -u rediss://shop@10.0.0.2:6379`
+	if got, err := v.Expand(Profile().Connection + "\n" + Profile().Client); err != nil || got != want {
+		t.Errorf("got  %s and the error %v\nwant %s", got, err, want)
+	}
+}
+
 func TestOldServersAreRefused(t *testing.T) {
 	for banner, want := range map[string]string{
 		"Valkey server v=9.1.0 sha=00000000:1 malloc=libc": "<nil>",

@@ -49,7 +49,7 @@ func shippedDatabases() map[string]database {
 	all := map[string]database{}
 	for _, p := range []profile.Profile{postgres.Profile(), valkey.Profile()} {
 		p.EnsureDefaults()
-		all[p.Name] = database{p}
+		all[p.Name] = database{Profile: p}
 	}
 	return all
 }
@@ -143,8 +143,21 @@ func TestChartAgreesWithProfiles(t *testing.T) {
 	}
 }
 
+// shardedDatabase is that of the golden file "shards".
+func shardedDatabase() database {
+	db := shippedDatabases()["valkey"]
+	db.shards = 3
+	return db
+}
+
 func TestSidecarMayCreateExactlyTheObjectsThatItKeeps(t *testing.T) {
-	databases := map[string]string{"default": "postgres", "full": "postgres", "valkey": "valkey", "plain": ""}
+	databases := map[string]database{
+		"default": shippedDatabases()["postgres"],
+		"full":    shippedDatabases()["postgres"],
+		"valkey":  shippedDatabases()["valkey"],
+		"shards":  shardedDatabase(),
+		"plain":   {},
+	}
 	for name, db := range databases {
 		var allowed, kept []string
 		for _, rule := range goldenObjects[rbac.Role](t, name, "Role")[0].Rules {
@@ -154,7 +167,7 @@ func TestSidecarMayCreateExactlyTheObjectsThatItKeeps(t *testing.T) {
 				}
 			}
 		}
-		r := newRepair(&release{name: "shop", db: shippedDatabases()[db]})
+		r := newRepair(&release{name: "shop", db: db})
 		r.clients = goldenValues(t, name).Clients
 		for _, object := range r.objects() {
 			kept = append(kept, strings.ToLower(object.kind)+"s/"+object.name)

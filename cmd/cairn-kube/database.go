@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,12 +20,19 @@ import (
 )
 
 // database is the profile of the agent in this image. Its zero value stands for a cluster without a database.
-type database struct{ profile.Profile }
+type database struct {
+	profile.Profile
+	shards int // the chart's value; see profile.Values
+}
 
-// loadDatabase asks the agent that $DATABASE names for its profile.
-func loadDatabase(ctx context.Context, name string) (db database, err error) {
+// loadDatabase asks the agent that $DATABASE names for its profile. shards is $SHARDS, which may be empty.
+func loadDatabase(ctx context.Context, name, shards string) (db database, err error) {
 	if name == "" {
 		return db, nil
+	}
+	db.shards, err = strconv.Atoi(cmp.Or(shards, "0"))
+	if err != nil {
+		return db, fmt.Errorf("$SHARDS: %w", err)
 	}
 	agent := exec.CommandContext(ctx, "cairn-"+name, "profile")
 	agent.Stderr = os.Stderr
@@ -39,6 +47,10 @@ func loadDatabase(ctx context.Context, name string) (db database, err error) {
 }
 
 func (d database) exists() bool { return d.Name != "" }
+
+// hasPrimary reports whether one server has all the data, so that the release has the Services of the primary and of
+// the standbys.
+func (d database) hasPrimary() bool { return d.exists() && d.shards == 0 }
 
 func (d database) agentFile() string { return "/etc/cairn/" + d.Name + ".yaml" }
 
@@ -72,6 +84,10 @@ func (d database) declarationOf(v *values) (*declaration.File, *declaration.Grou
 		group.Settings["names"] = slices.Concat(theirs, ours)
 	}
 	group.SetDefaults(defaults)
+	if initial.ShardsOf(d.Profile, group) != d.shards {
+		return nil, nil, fmt.Errorf("cluster.groups.%s contradicts the value shards, which is %d: declare neither "+
+			"shards nor settings.%s there", d.Group, d.shards, d.Sharding.Setting)
+	}
 	declared := group.Passwords()
 	for path, secret := range defaults.Passwords() {
 		if secret == v.App && declared[path] != secret {
@@ -83,7 +99,12 @@ func (d database) declarationOf(v *values) (*declaration.File, *declaration.Grou
 }
 
 func (d database) firstGroup(v *values) (*declaration.Group, error) {
-	layout := initial.Layout{Replicas: decide.Founders(v.Replicas), Backups: v.Backup != ""}
+	layout := initial.Layout{Replicas: decide.Founders(v.Replicas), Backups: v.Backup != "", Shards: d.shards}
+	if d.shards != 0 {
+		if err := d.CheckShards(d.shards); err != nil {
+			return nil, fmt.Errorf("shards: %w", err)
+		}
+	}
 	text, err := initial.Declaration(d.Profile, profile.Values{App: v.App, Clients: "all", Names: v.Names}, layout)
 	if err != nil {
 		return nil, err
@@ -99,19 +120,27 @@ func (d database) firstGroup(v *values) (*declaration.Group, error) {
 	return group, nil
 }
 
-// variables returns the keys of the application's Secret. host returns the name of the Service with a suffix.
-func (d database) variables(app, password string, host func(suffix string) string) (map[string]string, error) {
+// variables returns the keys of the application's Secret. host returns the name of the Service with a suffix. seeds
+// has the names of some pods, if the group is sharded.
+func (d database) variables(
+	app, password string, host func(suffix string) string, seeds []string,
+) (map[string]string, error) {
 	address := func(suffix string, port int) string { return net.JoinHostPort(host(suffix), strconv.Itoa(port)) }
 	v := profile.Values{
 		App:       app,
 		Password:  password,
 		RootsFile: clientRootsFile,
-		Primary:   address(primarySuffix, d.Port),
-		Standbys:  address(standbySuffix, d.Port),
+		Shards:    d.shards,
 		Addresses: map[string][]string{},
+	}
+	if d.hasPrimary() {
+		v.Primary, v.Standbys = address(primarySuffix, d.Port), address(standbySuffix, d.Port)
 	}
 	for name, port := range d.Ports {
 		v.Addresses[name] = []string{address("-"+name, port)}
+		for _, pod := range seeds {
+			v.Addresses[name] = append(v.Addresses[name], net.JoinHostPort(pod, strconv.Itoa(port)))
+		}
 	}
 	variables := map[string]string{}
 	for name, template := range d.Pod.Variables {
@@ -119,7 +148,9 @@ func (d database) variables(app, password string, host func(suffix string) strin
 		if err != nil {
 			return nil, err
 		}
-		variables[name] = value
+		if value != "" {
+			variables[name] = value
+		}
 	}
 	return variables, nil
 }

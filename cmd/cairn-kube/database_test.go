@@ -74,17 +74,52 @@ func TestCloneCannotWriteToRepository(t *testing.T) {
 func TestSmallestProfileIsEnough(t *testing.T) {
 	small, err := profile.Parse([]byte("{name: redis, port: 6379, http_port: 8010}"))
 	must(t, err)
-	db := database{small}
+	db := database{Profile: small}
 	_, group, err := db.declarationOf(&values{Replicas: 3, Declaration: "version: 1"})
 	must(t, err)
 	file, err := (&podInit{release: &release{db: db}, host: "pod"}).agentKeys()
 	must(t, err)
-	variables, err := db.variables("", "", func(suffix string) string { return "cache" + suffix })
+	variables, err := db.variables("", "", func(suffix string) string { return "cache" + suffix }, nil /* seeds */)
 	must(t, err)
 	got := fmt.Sprint(group.Storage, group.Policy, file, variables)
 	want := "redismap[replicas:3] map[directory:/var/lib/cairn-data/redis http::8010 listen:pod:6379] " +
 		"map[DATABASE_URL:redis://cache-rw:6379]"
 	if got != want {
 		t.Errorf("got %s, want %s", got, want)
+	}
+}
+
+func TestShardedReleaseHasSeedsAndNoPrimary(t *testing.T) {
+	db, v := shardedDatabase(), goldenValues(t, "shards")
+	_, group, err := db.declarationOf(v)
+	must(t, err)
+	file, err := (&podInit{release: &release{db: db}, host: "pod", memory: 1 << 30}).agentKeys()
+	must(t, err)
+	variables, err := db.variables("app", "PW", func(suffix string) string { return "shop" + suffix }, v.Seeds)
+	must(t, err)
+	got := fmt.Sprintln(group.Shards, group.Settings["cluster"], file["parameters"], variables)
+	const domain = ".shop-nodes.db.svc.cluster.local:26379"
+	want := "3 true map[bind:* -::*] map[VALKEY_PASSWORD:PW " +
+		"VALKEY_SEEDS:shop-sentinel:26379,shop-0" + domain + ",shop-1" + domain + ",shop-2" + domain +
+		" VALKEY_URL:rediss://app:PW@shop-sentinel:26379 VALKEY_USER:app]\n"
+	if got != want {
+		t.Errorf("got  %swant %s", got, want)
+	}
+}
+
+func TestDeclarationCannotContradictShards(t *testing.T) {
+	for _, c := range []struct {
+		db    database
+		group string
+	}{
+		{shardedDatabase(), "{shards: 4}"},
+		{shardedDatabase(), "{settings: {cluster: false}}"},
+		{shippedDatabases()["valkey"], "{shards: 3, settings: {cluster: true}}"},
+	} {
+		text := "{version: 1, groups: {valkey: " + c.group + "}}"
+		_, _, err := c.db.declarationOf(&values{App: "app", Declaration: text})
+		if !strings.Contains(fmt.Sprint(err), "contradicts the value shards") {
+			t.Errorf("%s with the value %d: got the error %v, want a refusal", c.group, c.db.shards, err)
+		}
 	}
 }

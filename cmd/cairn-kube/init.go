@@ -243,7 +243,7 @@ func (p *podInit) writeAgentFile() error {
 
 // agentKeys returns the content of the agent's file.
 func (p *podInit) agentKeys() (fields, error) {
-	text, err := profile.Values{Memory: p.memory}.Expand(p.db.Pod.File)
+	text, err := profile.Values{Memory: p.memory, Shards: p.db.shards}.Expand(p.db.Pod.File)
 	file := fields{}
 	if err := errors.Join(err, yaml.Unmarshal([]byte(text), &file)); err != nil {
 		return nil, fmt.Errorf("the profile of %s: %w", p.db.Name, err)

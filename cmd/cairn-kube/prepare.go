@@ -126,6 +126,9 @@ func (p *preparation) check(ctx context.Context) (err error) {
 			p.state.Replicas)
 	case (isKept || p.set != nil) && p.state.Database != "" && p.state.Database != p.db.Name:
 		return refusef("the volumes of this release belong to %s: install another release", p.state.Database)
+	case stored.object != nil && (isKept || p.set != nil) && p.state.Shards != p.db.shards:
+		return refusef("shards: the volumes of this release belong to the value %d, which cannot change: "+
+			"install another release", p.state.Shards)
 	case stored.object != nil && (isKept || p.set != nil) && !slices.Equal(p.volumeNames(), p.state.Volumes):
 		return refusef("storage: the pods have the volumes %v, and can neither gain nor lose one", p.state.Volumes)
 	}
@@ -259,6 +262,7 @@ func (p *preparation) setReplicas(ctx context.Context, replicas int) error {
 			Replicas: replicas,
 			Volumes:  p.volumeNames(),
 			Database: p.db.Name,
+			Shards:   p.db.shards,
 			CloneOf:  p.state.CloneOf,
 		}
 		text, _ := yaml.Marshal(first) // this type cannot fail
@@ -274,6 +278,7 @@ func (p *preparation) setReplicas(ctx context.Context, replicas int) error {
 	s.Replicas = replicas
 	s.Volumes = p.volumeNames()
 	s.Database = p.db.Name
+	s.Shards = p.db.shards
 	s.AcceptWeakerPromise = p.AcceptWeakerPromise
 	s.ScaleIn = decide.Outcome{}
 	return p.writeState(ctx, s)

@@ -116,3 +116,17 @@ func TestCloneIsRecognizedAfterLossOfState(t *testing.T) {
 		}
 	}
 }
+
+func TestShardsOfReleaseCannotChange(t *testing.T) {
+	p := &preparation{release: &release{name: "shop"}}
+	p.statefulSets.ResourceInterface = oneObject{}
+	p.configMaps.ResourceInterface = oneObject{json: `{"kind": "ConfigMap", "data":
+		{"state.yaml": "{cluster: abc, replicas: 3, shards: 12}"}}`}
+	p.Replicas = 3
+	for shards, want := range map[int]string{12: "<nil>", 0: "cannot change", 6: "cannot change"} {
+		p.db.shards = shards
+		if got := fmt.Sprint(p.check(t.Context())); !strings.Contains(got, want) {
+			t.Errorf("%d shards: got %s, want %q in it", shards, got, want)
+		}
+	}
+}

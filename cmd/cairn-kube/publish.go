@@ -52,7 +52,7 @@ func (m *manager) publishConnection(ctx context.Context, w *wanted, isApplied bo
 	data := map[string]string{}
 	if isApplied {
 		host := func(suffix string) string { return fmt.Sprintf("%s%s.%s.svc", m.name, suffix, m.namespace) }
-		variables, err := m.db.variables(w.App, w.secret(w.App), host)
+		variables, err := m.db.variables(w.App, w.secret(w.App), host, w.Seeds)
 		if err != nil {
 			return err
 		}

@@ -75,6 +75,10 @@ type values struct {
 	Restore        decide.Restore `yaml:"restore"`
 	ExistingSecret string         `yaml:"existingSecret"`
 
+	// Seeds has the DNS names of the first pods of a sharded release. A client needs them beside the Services, which
+	// have no endpoint while a single shard keeps all pods from being ready.
+	Seeds []string `yaml:"seeds"`
+
 	Clients []client `yaml:"clients"`
 
 	Bake         time.Duration `yaml:"bake"`
@@ -103,7 +107,7 @@ func openRelease(ctx context.Context) (*release, error) {
 		return nil, errors.New("$RELEASE, $NAMESPACE or $POD is missing: run this program through the Helm chart")
 	}
 	var err error
-	r.db, err = loadDatabase(ctx, os.Getenv("DATABASE"))
+	r.db, err = loadDatabase(ctx, os.Getenv("DATABASE"), os.Getenv("SHARDS"))
 	if err != nil {
 		return nil, err
 	}

@@ -64,9 +64,11 @@ func (r *repair) objects() (all []objectName) {
 	add("Service", nodesSuffix)
 	if r.db.exists() {
 		add("Secret", secretsSuffix, appSuffix)
-		add("Service", primarySuffix, standbySuffix)
 	} else {
 		add("Service", "")
+	}
+	if r.db.hasPrimary() {
+		add("Service", primarySuffix, standbySuffix)
 	}
 	for _, port := range slices.Sorted(maps.Keys(r.db.Ports)) {
 		add("Service", "-"+port)

@@ -34,7 +34,7 @@ func (r *routing) step(ctx context.Context) error {
 	r.checkedAt = time.Time{} // a request that fails may still take effect
 	var err error
 	// Kubernetes applies a claim while the promotion runs. Only a primary repeats it, because a promotion can be stale.
-	if isNew && decide.Leads(role) || role == decide.RolePrimary {
+	if r.db.hasPrimary() && (isNew && decide.Leads(role) || role == decide.RolePrimary) {
 		err = r.claimService(ctx)
 	}
 	if err := errors.Join(err, r.setLabel(ctx, role)); err != nil {
@@ -76,15 +76,23 @@ func (r *routing) claimService(ctx context.Context) error {
 
 // readRole returns the state of this pod's database, or "" if the pod has no copy.
 func (d database) readRole(ctx context.Context) (string, error) {
+	servers, err := d.readServers(ctx)
+	return decide.RoleOf(servers), err
+}
+
+// readServers returns the servers of this pod. Unless the release is sharded, only the first one counts.
+func (d database) readServers(ctx context.Context) (servers []decide.Server, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	body, err := httpGet(ctx, http.DefaultClient, fmt.Sprintf("http://127.0.0.1:%d/status", d.HTTPPort))
 	if err != nil {
-		return "", err
+		return nil, err
 	}
-	var servers []struct{ State string }
-	if err := json.Unmarshal(body, &servers); err != nil || len(servers) == 0 {
-		return "", err
+	if err := json.Unmarshal(body, &servers); err != nil {
+		return nil, err
 	}
-	return servers[0].State, nil
+	if d.hasPrimary() {
+		return servers[:min(1, len(servers))], nil
+	}
+	return servers, nil
 }

@@ -102,8 +102,8 @@ func (r *readiness) checkDatabase(ctx context.Context) error {
 	if !r.db.exists() {
 		return nil
 	}
-	role, err := r.db.readRole(ctx)
-	if err != nil || decide.Serves(role) {
+	servers, err := r.db.readServers(ctx)
+	if err != nil || decide.AllServe(servers) {
 		return err
 	}
 	shards, err := r.node.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: r.db.Group})
@@ -115,6 +115,12 @@ func (r *readiness) checkDatabase(ctx context.Context) error {
 	self, err := r.node.member(ctx)
 	if err != nil {
 		return err
+	}
+	if decide.Serves(decide.RoleOf(servers)) {
+		if why := decide.WhyNotVoting(self.Node, shards.Ranges, servers); why != "" {
+			return errors.New(why)
+		}
+		return nil
 	}
 	policy, err := r.node.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: r.db.Group})
 	if err != nil {

@@ -92,6 +92,7 @@ func (c *completion) startOver(ctx context.Context, s storedState, w *wanted) er
 		Replicas: s.Replicas,
 		Volumes:  s.Volumes,
 		Database: s.Database,
+		Shards:   s.Shards,
 		Accepted: s.Accepted,
 	}
 	if err := c.writeState(ctx, s); err != nil {

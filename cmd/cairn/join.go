@@ -53,11 +53,13 @@ copy of a shard that is in sync, or another machine than the one that you have n
 		Example: `  CAIRN_TOKEN=… cairn join 10.0.0.1:7400
   CAIRN_TOKEN=… cairn join 10.0.0.1:7400 postgres --backup s3://bucket/shop --virtual-ip 10.0.0.100
   CAIRN_TOKEN=… cairn join 10.0.0.1:7400 valkey --set bin_dir=/opt/valkey/bin
+  CAIRN_TOKEN=… cairn join 10.0.0.1:7400 valkey --shards 12 --set memory=16GB
   CAIRN_TOKEN=… cairn join 10.0.0.1:7400 postgres --replace-lost
   CAIRN_TOKEN=… cairn join 10.0.0.1:7400 postgres --replace-lost=db3`,
 		Args: cobra.RangeArgs(1, 2),
 	}
 	flags := addMachineFlags(c)
+	c.Flags().Lookup("shards").Usage = "the database has `N` shards, each of which needs a port on this machine"
 	lost := c.Flags().String("replace-lost", "",
 		"retire the lost machine that had this address; as --replace-lost=`NAME`, that machine, at any address")
 	c.Flags().Lookup("replace-lost").NoOptDefVal = lostAtThisAddress
@@ -144,6 +146,7 @@ type machineFlags struct {
 	address, virtualIP  string
 	backup, restoreFrom string
 	set                 []string
+	shards              int
 	check, yes          bool
 	output              *outputFlag
 }
@@ -160,6 +163,8 @@ func addMachineFlags(c *cobra.Command) *machineFlags {
 			"or s3://BUCKET/PATH with the optional parameters endpoint, region, style=path, ca and keys=auto")
 	c.Flags().StringVar(&f.restoreFrom, "restore-from", "",
 		"for a clone, read the backups in `REPOSITORY`, and never write to it")
+	c.Flags().IntVar(&f.shards, "shards", 0,
+		"spread the keys over `N` shards, a number that cannot change later; --check prints the database's other limits")
 	c.Flags().StringArrayVar(&f.set, "set", nil,
 		"add `KEY=VALUE` to the agent's file, such as bin_dir=DIR; the flag can be repeated")
 	c.Flags().BoolVarP(&f.yes, "yes", "y", false, "stop an empty server that has the database's port without asking")
@@ -181,6 +186,7 @@ func findAgent(c *cobra.Command, name []string) (agent *installed.Agent, err err
 		"set":          agent != nil,
 		"virtual-ip":   agent != nil,
 		"replicas":     agent != nil,
+		"shards":       p.Sharding != nil,
 		"witnesses":    p.Witnesses,
 		"database":     p.Creates == profile.CreatesDatabase,
 		"user":         p.Creates == profile.CreatesUser,
@@ -202,7 +208,7 @@ func findAgent(c *cobra.Command, name []string) (agent *installed.Agent, err err
 
 // installer parses the flags. agent may be nil, and join is empty on the first machine.
 func (f *machineFlags) installer(c *cobra.Command, e cli.Env, agent *installed.Agent, join string) (*installer, error) {
-	m := &setup.Machine{Join: join, Agent: agent}
+	m := &setup.Machine{Join: join, Agent: agent, Shards: f.shards}
 	out, err := f.output.printer(e)
 	problems := []error{err}
 	parse := func(flag, value string, parse func() error) {
@@ -223,6 +229,9 @@ func (f *machineFlags) installer(c *cobra.Command, e cli.Env, agent *installed.A
 		m.RestoreFrom, err = profile.ParseRepository(f.restoreFrom)
 		return err
 	})
+	if c.Flags().Changed("shards") {
+		parse("shards", fmt.Sprint(f.shards), func() error { return agent.CheckShards(f.shards) })
+	}
 	m.Keys, err = setup.ParseKeys(f.set)
 	if err != nil {
 		problems = append(problems, fmt.Errorf("--set: %w", err))

@@ -25,6 +25,10 @@ through cairn apply. A flag that the database does not support is refused.
 With --replicas 1, the database starts on this machine alone. It gets a second copy when a second machine joins, and
 survives the loss of any machine when a third has joined.
 
+With --shards, the database spreads its keys over that many shards, and Cairn spreads the shards over all machines that
+join. Shard N listens on the database's port plus N. The number is fixed, because these shards cannot be split. Such a
+database may lack some commands: for Valkey, plain PUBLISH is refused, and applications use SPUBLISH.
+
 The keys of a bucket come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from a prompt. The command generates the
 application's password and the passphrase of the backups, and writes both to /etc/cairn/recovery.txt.
 
@@ -44,7 +48,8 @@ func newSetup(e cli.Env) *cobra.Command {
   cairn setup postgres --replicas 2 --witnesses 1 --backup /mnt/backups --set wal_directory=/mnt/wal
   cairn setup postgres --recover recovery.txt --to-time 2026-03-01T14:05:00Z
   cairn setup postgres --recover recovery.txt --take-over
-  cairn setup valkey --user shop --set bin_dir=/usr/local/bin`,
+  cairn setup valkey --user shop --set bin_dir=/usr/local/bin
+  cairn setup valkey --shards 12 --set memory=8GB`,
 		Args: cobra.MaximumNArgs(1),
 	}
 	flags, database := addMachineFlags(c), addDatabaseFlags(c)

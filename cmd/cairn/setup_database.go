@@ -36,6 +36,12 @@ type databaseSetup struct {
 }
 
 func (s *databaseSetup) run(ctx context.Context, noWait bool) error {
+	if text, err := os.ReadFile(setup.DeclarationFile); err == nil { // settleDeclaration reports the error
+		s.adoptShards(string(text))
+	}
+	if s.layout.Shards > 0 {
+		s.sayf("%s", s.describeShards())
+	}
 	if err := s.check(ctx, s.checkRepository); err != nil || s.checkOnly {
 		return err
 	}
@@ -57,6 +63,12 @@ func (s *databaseSetup) run(ctx context.Context, noWait bool) error {
 	file, err := s.settleDeclaration(isNew)
 	if err != nil {
 		return err
+	}
+	if r := s.recovery; r != nil && isNew { // the number of shards is settled only now
+		r.Shards = s.layout.Shards
+		if _, err := r.Write(s.machine.Agent.Name); err != nil {
+			return err
+		}
 	}
 	s.warnOfLosses()
 	var choices string
@@ -205,6 +217,9 @@ func (s *databaseSetup) summarize(v profile.Values) (text string, view map[strin
 	}
 	agent := s.machine.Agent
 	text = fmt.Sprint(s.placement.GetReplicas(), " copies are in sync")
+	if v.Shards > 0 {
+		text = fmt.Sprint(s.placement.GetReplicas(), " copies of each shard are in sync")
+	}
 	if s.placement.GetReplicas() == 1 {
 		text = "The database serves"
 	}
@@ -227,6 +242,10 @@ func (s *databaseSetup) summarize(v profile.Values) (text string, view map[strin
 	}
 	for name, addresses := range v.Addresses {
 		view[name] = addresses
+	}
+	if v.Shards > 0 {
+		view["shards"] = v.Shards
+		text += "\n" + s.describeShards() + "\n"
 	}
 	if agent.Advice != "" {
 		text += "\n" + expand(agent.Advice) + "\n"

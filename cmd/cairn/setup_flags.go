@@ -63,6 +63,7 @@ func (f *databaseFlags) parse(in *installer) (*databaseSetup, error) {
 		problems = append(problems, errors.New("--take-over, --to-time and --restore-from need --recover"))
 	}
 	s.layout.Backups = m.Backup != nil
+	s.setShards(m.Shards)
 	if creates := m.Agent.Creates; creates != "" {
 		s.values.App = f.app
 		if err := m.Agent.CheckApp(f.app); err != nil {
@@ -98,8 +99,17 @@ func (f *databaseFlags) parseRecovery(s *databaseSetup) error {
 			"or add --take-over if the original is lost")
 	case f.takeOver && (m.RestoreFrom != nil || r.Backup == ""):
 		return errors.New("--take-over needs the recovery.txt of the original, and excludes --restore-from")
+	case m.Shards != 0 && m.Shards != r.Shards:
+		return fmt.Errorf("--shards: the backups fit only the layout of the original, which %s has: omit the flag",
+			f.recoveryFile)
 	case f.takeOver:
 		repository = &m.Backup
+	}
+	m.Shards = r.Shards
+	if r.Shards != 0 {
+		if err := m.Agent.CheckShards(r.Shards); err != nil {
+			return fmt.Errorf("%s: shards: %w", f.recoveryFile, err)
+		}
 	}
 	if *repository == nil {
 		*repository, err = profile.ParseRepository(url)

@@ -20,7 +20,8 @@ import (
 	"github.com/cairndb/cairn/shard/profile"
 )
 
-// This file decides how many copies the database of cairn setup gets, and tells a user with few machines the choices.
+// This file decides how many copies and shards the database of cairn setup gets, and tells a user with few machines the
+// choices.
 
 const declarationHeader = `# yaml-language-server: $schema=/usr/share/cairn/declaration.schema.json
 # After a change, run: cairn apply -f ` + setup.DeclarationFile + "\n"
@@ -67,10 +68,32 @@ func describeSingleCopy(p *metapb.PlacementPolicy) string {
 		"backup.\n" + next
 }
 
+func (s *databaseSetup) setShards(n int) {
+	s.machine.Shards = n
+	s.layout.Shards = n
+	s.values.Shards = n
+}
+
+// adoptShards takes the number of shards from the declaration of an earlier run, unless --shards or --recover has
+// decided it.
+func (s *databaseSetup) adoptShards(declared string) {
+	if _, group, err := s.parseDeclaration(declared); err == nil && s.layout.Shards == 0 && s.restore == nil {
+		s.setShards(initial.ShardsOf(s.machine.Agent.Profile, group))
+	}
+}
+
+// describeShards returns the ports and the limits of a sharded database.
+func (s *databaseSetup) describeShards() string {
+	agent, n := s.machine.Agent, s.layout.Shards
+	return strings.TrimSpace(fmt.Sprintf("The database has %s, on the ports %d to %d of each machine.\n%s",
+		cli.Plural(n, "shard", "shards"), agent.Port, agent.Port+n-1, agent.Sharding.Limits))
+}
+
 // grow adds copies to a database that has only one, if there are machines for them.
 func (in *installer) grow(ctx context.Context) error {
 	p := provision.New(provisionConfig(ctx, in.env, in.conn))
-	changed, err := p.Grow(cli.WithoutNotices(ctx), in.machine.Agent.Group, identityOf(ctx, in.conn).GetNodeId())
+	group, self := in.machine.Agent.Group, identityOf(ctx, in.conn).GetNodeId()
+	changed, err := p.Grow(cli.WithoutNotices(ctx), group, max(in.machine.Shards, 1), self)
 	in.changed = in.changed || changed
 	return err
 }
@@ -100,7 +123,7 @@ func (s *databaseSetup) settleDeclaration(isNew bool) (*declaration.File, error)
 }
 
 // chooseDeclaration returns the text that the declaration should have. present is its text now, or "". Once the
-// operator has edited the file, it stays as it is. Without a flag for the layout, the file decides s.layout.
+// operator has edited the file, it stays as it is. Without a flag for the copies, the file decides their number.
 func (s *databaseSetup) chooseDeclaration(present string, isNew bool) (string, error) {
 	if present == "" {
 		return s.firstDeclaration(s.layout)
@@ -111,17 +134,29 @@ func (s *databaseSetup) chooseDeclaration(present string, isNew bool) (string, e
 	}
 	declared := initial.LayoutOf(present, group)
 	declared.Backups = s.layout.Backups
-	if !s.layoutIsChosen || declared.Replicas == s.layout.Replicas && declared.Witnesses == s.layout.Witnesses {
+	declared.Shards = initial.ShardsOf(s.machine.Agent.Profile, group)
+	hasSameCopies := declared.Replicas == s.layout.Replicas && declared.Witnesses == s.layout.Witnesses
+	if !s.layoutIsChosen || hasSameCopies {
+		shards := s.layout.Shards
 		s.layout = declared
-		return present, nil
+		s.layout.Shards = shards
 	}
-	if !isNew {
+	subject, key := "copies", "its policy"
+	switch {
+	case s.layout == declared:
+		return present, nil
+	case s.layout.Shards != declared.Shards && !isNew:
+		return "", cli.UsageErrorf("the database exists, and %s declares other shards than the flags: "+
+			"their number cannot change", setup.DeclarationFile)
+	case s.layout.Shards != declared.Shards:
+		subject, key = "shards", "them there"
+	case !isNew:
 		return "", cli.UsageErrorf("the database exists, and %s declares other copies than the flags: "+
 			"omit the flags, or change its policy and run cairn apply", setup.DeclarationFile)
 	}
 	if unedited, err := s.firstDeclaration(declared); err != nil || present != unedited {
-		return "", cmp.Or(err, cli.UsageErrorf("%s declares other copies than the flags, and was edited or written "+
-			"for other flags: change its policy, or remove the file", setup.DeclarationFile))
+		return "", cmp.Or(err, cli.UsageErrorf("%s declares other %s than the flags, and was edited or written "+
+			"for other flags: change %s, or remove the file", setup.DeclarationFile, subject, key))
 	}
 	return s.firstDeclaration(s.layout)
 }

@@ -85,3 +85,83 @@ func TestRepeatedSetupSettlesTheLayout(t *testing.T) {
 		}
 	}
 }
+
+func shardedMachine() *setup.Machine {
+	return &setup.Machine{Address: netip.MustParseAddr("10.0.0.1"), Agent: &installed.Agent{Profile: profile.Profile{
+		Name:        "kv",
+		Group:       "kv",
+		Sharding:    &profile.Sharding{Max: 16, Setting: "spread"},
+		Declaration: "{{if .Shards}}settings: {spread: true}{{end}}",
+	}}}
+}
+
+func TestRepeatedSetupSettlesTheShards(t *testing.T) {
+	for _, c := range []struct {
+		name          string
+		written, flag int
+		replicas      int // 0: no flag
+		exists        bool
+		want          string // the shards of the run and those of the file, or an error
+	}{
+		{"no flag", 12, 0, 0, true, "12, file 12"},
+		{"fewer machines", 12, 0, 1, false, "12, file 12"},
+		{"another number", 12, 6, 0, false, "6, file 6"},
+		{"shards after all", 0, 1, 0, false, "1, file 1"},
+		{"the group exists", 12, 6, 0, true, "their number cannot change"},
+		{"the group has no shards", 0, 6, 0, true, "their number cannot change"},
+	} {
+		s := &databaseSetup{installer: &installer{machine: shardedMachine()}}
+		s.layout.Replicas, s.layoutIsChosen = cmp.Or(c.replicas, 3), c.replicas > 0
+		s.setShards(c.flag)
+		present, err := s.firstDeclaration(initial.Layout{Replicas: 3, Shards: c.written})
+		if err != nil {
+			t.Fatal(err)
+		}
+		s.adoptShards(present)
+		text, err := s.chooseDeclaration(present, !c.exists)
+		got := fmt.Sprint(err)
+		if _, group, parseErr := s.parseDeclaration(text); err == nil && parseErr == nil {
+			got = fmt.Sprintf("%d, file %d", s.machine.Shards, initial.ShardsOf(s.machine.Agent.Profile, group))
+		}
+		if !strings.HasSuffix(got, c.want) {
+			t.Errorf("%s: got %q, want %q", c.name, got, c.want)
+		}
+	}
+}
+
+func TestRecoveryFileDecidesTheShards(t *testing.T) {
+	for _, c := range []struct {
+		recorded, flag int
+		want           string
+	}{
+		{12, 0, "kv --shards 12 --restore-from /b"},
+		{12, 12, "kv --shards 12 --restore-from /b"},
+		{12, 6, "omit the flag"},
+		{0, 6, "omit the flag"},
+		{17, 0, "valid: 1 to 16"},
+	} {
+		f := databaseFlags{recoveryFile: filepath.Join(t.TempDir(), "recovery"), layout: initial.Layout{Replicas: 3}}
+		text := fmt.Sprint("passphrase: b\nbackup: /b\nshards: ", c.recorded)
+		if err := os.WriteFile(f.recoveryFile, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		m := shardedMachine()
+		m.Shards = c.flag
+		_, err := f.parse(&installer{machine: m})
+		got := m.JoinCommand()
+		if err != nil {
+			got = err.Error()
+		}
+		if !strings.Contains(got, c.want) {
+			t.Errorf("%+v: got %q", c, got)
+		}
+	}
+}
+
+func TestShardsExcludeVirtualIP(t *testing.T) {
+	m := shardedMachine()
+	m.Shards, m.VirtualIP = 2, netip.MustParseAddr("10.0.0.100")
+	if got := fmt.Sprint(m.Check(t.Context()).Problems); !strings.Contains(got, "omit --virtual-ip") {
+		t.Errorf("got the problems %s, want a refusal of the virtual IP address", got)
+	}
+}

@@ -1,6 +1,10 @@
 # The number of pods. One is enough to begin, and three survive the loss of one. The policy of the group, below, sets
 # how many of them have a copy of the database.
 replicas: 3
+# The number of shards over which the database spreads its keys, for cluster clients. 0: each copy has all the data.
+# Only some databases support this, such as Valkey, which then refuses PUBLISH: use SPUBLISH. Shards cannot be split, so
+# the number cannot change after the installation.
+shards: 0
 # Allow an upgrade whose fewer pods or new policy weaken a promise, such as surviving the loss of a zone.
 acceptWeakerPromise: false
 

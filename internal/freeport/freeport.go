@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/netip"
 	"os"
 	"sync"
 	"sync/atomic"
@@ -36,6 +37,20 @@ func Reserve(n int) ([]string, error) {
 		addresses = append(addresses, address)
 	}
 	return addresses, nil
+}
+
+// ReserveRange is like Reserve for n consecutive ports. It returns the first of them.
+func ReserveRange(n int) (first int, _ error) {
+	for count := 0; count < n; count++ {
+		addresses, err := Reserve(1)
+		if err != nil {
+			return 0, err
+		}
+		if port := int(netip.MustParseAddrPort(addresses[0]).Port()); port != first+count {
+			first, count = port, 0
+		}
+	}
+	return first, nil
 }
 
 // Address reserves one address, or fails the test.

@@ -13,8 +13,6 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/provision/declaration"
-	"github.com/cairndb/cairn/meta/operation"
-	"github.com/cairndb/cairn/shard"
 )
 
 // A group always starts with an empty database. Until that is known to be the right one, or was replaced by a restore,
@@ -22,7 +20,8 @@ import (
 // nothing backs it up. A document in the cluster marks it, from before its creation until the restore has succeeded.
 // Only a group with that mark is ever restored. Only the removal of the mark counts as success: neither the group nor a
 // backup does. An operator can put a marked group to use by hand, so a restore also needs a group that has neither
-// objects nor users, and whose data was never replaced.
+// objects nor users, and whose data was never replaced. The shards are restored in the order of their IDs, so the
+// latest restore tells which shards are done.
 
 // usersSetting has the users of applications, if a database does not store them with its data.
 const usersSetting = "users"
@@ -33,7 +32,7 @@ const placeholderSuffix = ".placeholder"
 // placeholderText is the text of the mark. It names the latest restore that Provision has started, or 0.
 const placeholderText = "restore_operation: %d\nnote: the group waits for its data; repeat the command that made it\n"
 
-// Database is a group with one shard, and says where its first data comes from.
+// Database is a shard group, and says where its first data comes from.
 type Database struct {
 	Group   string
 	File    *declaration.File // declares the group, with its objects and its schedules
@@ -70,9 +69,9 @@ const (
 	Applied                  // the cluster matches the declaration, so clients can log in
 )
 
-// Provision creates or restores a database unless it exists, applies its declaration, and takes a backup if it has
-// none. It reports whether it has changed more than the secrets. Its errors are those of Apply. It also returns an
-// *InvalidError if the repository does not suit the request, and a *FailedError if the restore has failed.
+// Provision creates or restores a database unless it exists, applies its declaration, and takes a backup of each shard
+// that has none. It reports whether it has changed more than the secrets. Its errors are those of Apply. It also
+// returns an *InvalidError if the repository does not suit the request, and a *FailedError if a restore has failed.
 func (p *Provisioner) Provision(ctx context.Context, db Database) (changed bool, _ error) {
 	if db.Reached == nil {
 		db.Reached = func(Stage) error { return nil }
@@ -94,14 +93,27 @@ func (p *Provisioner) Provision(ctx context.Context, db Database) (changed bool,
 	if err != nil {
 		return false, err
 	}
-	if err := p.awaitSecrets(ctx, db); err != nil {
+	shards, err := listShardIDs(ctx, p.cluster, db.Group)
+	if err != nil {
 		return false, err
+	}
+	for _, id := range shards {
+		if err := p.awaitSecrets(ctx, db, id); err != nil {
+			return false, err
+		}
 	}
 	if err := db.Reached(Applied); err != nil {
 		return false, err
 	}
-	backedUp, err := p.ensureBackup(ctx, db)
-	return created || len(changes) > 0 || backedUp, err
+	changed = created || len(changes) > 0
+	for _, id := range shards {
+		backedUp, err := p.ensureBackup(ctx, db, id)
+		if err != nil {
+			return changed, err
+		}
+		changed = changed || backedUp
+	}
+	return changed, nil
 }
 
 // Exists reports whether a group has its data: it was created, and is no placeholder.
@@ -115,28 +127,6 @@ func (p *Provisioner) Exists(ctx context.Context, group string) (bool, error) {
 		return true, nil
 	}
 	return false, err
-}
-
-// CheckRestored returns an *InvalidError unless the group's present data comes from the given restore. Provision
-// accepts any database that exists, so a command that promises a restore must also call this. It fails too once the
-// cluster has forgotten the operation.
-func (p *Provisioner) CheckRestored(ctx context.Context, group string, r Restore) error {
-	all, err := p.cluster.ListOperations(ctx, &clusterpb.ListOperationsRequest{Ended: true})
-	if err != nil {
-		return err
-	}
-	var latest *metapb.Operation
-	for _, op := range all.Operations {
-		isDone := op.State == metapb.OperationState_OPERATION_STATE_DONE
-		if op.Replacement.GetGroup() == group && isDone && op.OpId > latest.GetOpId() {
-			latest = op
-		}
-	}
-	if !maps.Equal(latest.GetReplacement().GetOptions(), r.options()) {
-		return invalidf("%s exists, and is not known to come from the restore that you ask for: to replace its data, "+
-			"use cairn shard restore %[1]s/0", group)
-	}
-	return nil
 }
 
 func invalidf(format string, args ...any) error {
@@ -153,14 +143,14 @@ func (p *Provisioner) storeSecrets(ctx context.Context, db Database) error {
 	return nil
 }
 
-// awaitSecrets waits until the primary's settings have the new secrets, because the caller is about to hand them to
-// clients. A changed secret changes no declaration, so Apply has not waited for it.
-func (p *Provisioner) awaitSecrets(ctx context.Context, db Database) error {
+// awaitSecrets waits until the settings of a shard's primary have the new secrets, because the caller is about to hand
+// them to clients. A changed secret changes no declaration, so Apply has not waited for it.
+func (p *Provisioner) awaitSecrets(ctx context.Context, db Database, id uint32) error {
 	if len(db.Secrets) == 0 {
 		return nil
 	}
 	return p.Await(ctx, func(ctx context.Context) (string, error) {
-		req := &clusterpb.DeclareObjectsRequest{Group: db.Group, CheckSecrets: true}
+		req := &clusterpb.DeclareObjectsRequest{Group: db.Group, Shard: id, CheckSecrets: true}
 		_, err := p.declarations.DeclareObjects(ctx, req)
 		if status.Code(err) == codes.FailedPrecondition {
 			return status.Convert(err).Message(), nil
@@ -273,129 +263,61 @@ func withoutUsers(settings map[string]any, isNew bool) map[string]any {
 
 // fill restores the placeholder, or makes sure that it may stay empty.
 func (p *Provisioner) fill(ctx context.Context, db Database, lastRestore uint64) error {
-	if isRestored, err := p.resumeRestore(ctx, db, lastRestore); err != nil || isRestored {
+	restored, err := p.resumeRestore(ctx, db, lastRestore)
+	if err != nil {
 		return err
 	}
 	if err := p.AwaitComplete(ctx, db.Group); err != nil { // a copy without data takes any backup for its own
 		return err
 	}
+	shards, err := listShards(ctx, p.cluster, db.Group)
+	if err != nil {
+		return err
+	}
 	if db.Restore != nil {
-		return p.restore(ctx, db)
-	} else if !db.HasRepository {
+		return p.restore(ctx, db, shards[restored:])
+	}
+	isEmpty := func(st *clusterpb.ShardStatus) bool { return !wasReplaced(st) }
+	if slices.ContainsFunc(shards, wasReplaced) && slices.ContainsFunc(shards, isEmpty) {
+		return invalidf("only some shards of %s have been restored: repeat the request for that restore", db.Group)
+	}
+	if !db.HasRepository {
 		return nil
 	}
-	backups, err := p.listBackups(ctx, db.Group)
-	if slices.ContainsFunc(backups, (*metapb.ShardBackup).GetOutdated) {
-		return invalidf("the repository has the backups of another database: choose another path, " +
-			"or restore that database")
-	}
-	return err
-}
-
-// resumeRestore reports whether the restore that db asks for has succeeded in an earlier call. It waits for one that is
-// still running.
-func (p *Provisioner) resumeRestore(ctx context.Context, db Database, lastRestore uint64) (isRestored bool, _ error) {
-	all, err := p.cluster.ListOperations(ctx, &clusterpb.ListOperationsRequest{Ended: true})
-	for _, op := range all.GetOperations() {
-		if op.Replacement.GetGroup() != db.Group {
-			continue
+	for _, st := range shards {
+		backups, err := p.listBackups(ctx, db.Group, st.Shard)
+		if err != nil {
+			return err
 		}
-		switch isWanted := db.Restore != nil && maps.Equal(op.Replacement.Options, db.Restore.options()); {
-		case operation.Active(op) && isWanted:
-			return true, p.awaitRestore(ctx, db.Group, op.OpId)
-		case operation.Active(op):
-			return false, invalidf("operation %d restores %s in another way: repeat the earlier request, "+
-				"or first run cairn op cancel %[1]d", op.OpId, db.Group)
-		case isWanted && op.OpId == lastRestore:
-			isRestored = op.State == metapb.OperationState_OPERATION_STATE_DONE
+		if slices.ContainsFunc(backups, (*metapb.ShardBackup).GetOutdated) {
+			return invalidf("the repository has the backups of another database: choose another path, " +
+				"or restore that database")
 		}
-	}
-	return isRestored, err
-}
-
-func (p *Provisioner) restore(ctx context.Context, db Database) error {
-	if err := p.checkUnused(ctx, db.Group); err != nil {
-		return err
-	}
-	p.reportf("restoring %s from the backups", db.Group)
-	checking, cancel := context.WithTimeout(ctx, restoreCheckTimeout)
-	defer cancel()
-	resp, err := p.cluster.ReplaceShardData(checking,
-		&clusterpb.ReplaceShardDataRequest{Group: db.Group, Kind: string(shard.Restore), Options: db.Restore.options()})
-	if err != nil {
-		return fmt.Errorf("restore %s: %s", db.Group, p.cfg.Names(status.Convert(err).Message()))
-	}
-	return p.awaitRestore(ctx, db.Group, resp.Operation.OpId)
-}
-
-// checkUnused refuses a placeholder that an operator has restored, or has given objects or users.
-func (p *Provisioner) checkUnused(ctx context.Context, group string) error {
-	listed, err := p.cluster.ListShards(ctx, &clusterpb.ListShardsRequest{Group: group, Limit: 1})
-	if err != nil {
-		return err
-	}
-	resp, err := p.declarations.DeclareObjects(ctx, &clusterpb.DeclareObjectsRequest{Group: group, DryRun: true})
-	if err != nil {
-		return err
-	}
-	document, err := stableDocument(ctx, p.cluster, group)
-	if err != nil {
-		return err
-	}
-	settings, err := declaration.ParseSettings(document)
-	if err != nil {
-		return err
-	}
-	users, _ := settings[usersSetting].(map[string]any)
-	present := declaration.Group{Objects: resp.Result.GetPresent()}
-	if present.HasObjects() || len(users) > 0 || listed.Shards[0].Descriptor_.GetShard().GetLineage() != nil {
-		return invalidf("%s may be in use, because it has objects or users, or was restored since its creation: make "+
-			"sure that it has the right data, if necessary with cairn shard restore, then run cairn config rm "+
-			"%[1]s%s, and repeat this command", group, placeholderSuffix)
 	}
 	return nil
 }
 
-func (p *Provisioner) awaitRestore(ctx context.Context, group string, id uint64) error {
-	if err := p.mark(ctx, group, id); err != nil {
-		return err
-	}
-	return p.awaitOperation(ctx, id)
-}
-
-// options returns the value of shard.Replacement.Options.
-func (r *Restore) options() map[string]string {
-	options := map[string]string{"latest": "true"}
-	if !r.Time.IsZero() {
-		options = map[string]string{"to-time": r.Time.UTC().Format(time.RFC3339Nano)}
-	}
-	if r.TakeOver {
-		options["take-over-repository"] = "true"
-	}
-	return options
-}
-
-// ensureBackup takes a backup, unless the repository has one from which the present data can be restored.
-func (p *Provisioner) ensureBackup(ctx context.Context, db Database) (backedUp bool, _ error) {
+// ensureBackup takes a backup of a shard, unless the repository has one from which the present data can be restored.
+func (p *Provisioner) ensureBackup(ctx context.Context, db Database, id uint32) (backedUp bool, _ error) {
 	if !db.HasRepository {
 		return false, nil
 	}
-	backups, err := p.listBackups(ctx, db.Group)
+	backups, err := p.listBackups(ctx, db.Group, id)
 	isUsable := func(b *metapb.ShardBackup) bool { return !b.Outdated && !b.Damaged }
 	if err != nil || slices.ContainsFunc(backups, isUsable) {
 		return false, err
 	}
-	p.reportf("taking a backup of %s", db.Group)
-	resp, err := p.shardWait().Backup(ctx, &clusterpb.BackUpShardRequest{Group: db.Group}, 0 /* limit */)
+	p.reportf("taking a backup of %s/%d", db.Group, id)
+	resp, err := p.shardWait().Backup(ctx, &clusterpb.BackUpShardRequest{Group: db.Group, Shard: id}, 0 /* limit */)
 	if failure := resp.GetFailure(); failure != "" {
-		return false, fmt.Errorf("the backup of %s has failed: %s: check the repository (%s), and repeat the command",
-			db.Group, failure, resp.Repository)
+		return false, fmt.Errorf("the backup of %s/%d has failed: %s: check the repository (%s), "+
+			"and repeat the command", db.Group, id, failure, resp.Repository)
 	}
 	return err == nil, err
 }
 
-func (p *Provisioner) listBackups(ctx context.Context, group string) ([]*metapb.ShardBackup, error) {
-	resp, err := p.cluster.ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: group})
+func (p *Provisioner) listBackups(ctx context.Context, group string, id uint32) ([]*metapb.ShardBackup, error) {
+	resp, err := p.cluster.ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: group, Shard: id})
 	if err != nil {
 		return nil, fmt.Errorf("cannot read the repository: %s", p.cfg.Names(status.Convert(err).Message()))
 	}

@@ -129,15 +129,22 @@ func stableDocument(ctx context.Context, cl clusterpb.ClusterClient, name string
 	return resp.GetVersion().GetText(), err
 }
 
-func listShardIDs(ctx context.Context, cl clusterpb.ClusterClient, group string) (ids []uint32, _ error) {
+// listShards returns all shards of a group, in the order of their IDs.
+func listShards(ctx context.Context, cl clusterpb.ClusterClient, group string) (all []*clusterpb.ShardStatus, _ error) {
 	for req := (&clusterpb.ListShardsRequest{Group: group, Limit: math.MaxUint32}); ; {
 		resp, err := cl.ListShards(ctx, req)
-		for _, st := range resp.GetShards() {
-			ids = append(ids, st.Shard)
-		}
+		all = append(all, resp.GetShards()...)
 		if resp.GetNext() == 0 {
-			return ids, err
+			return all, err
 		}
 		req.First = resp.Next
 	}
+}
+
+func listShardIDs(ctx context.Context, cl clusterpb.ClusterClient, group string) (ids []uint32, _ error) {
+	shards, err := listShards(ctx, cl, group)
+	for _, st := range shards {
+		ids = append(ids, st.Shard)
+	}
+	return ids, err
 }

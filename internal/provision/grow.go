@@ -23,9 +23,10 @@ const fullCopies = 3
 
 // Grow gives a database with one voting copy the layout that its machines allow, and waits until the new copies work.
 // It reports whether it has changed the policy. It leaves any other group alone, and one that does not exist yet.
-// joined is a node that must count, because its agent has just started, or 0.
-func (p *Provisioner) Grow(ctx context.Context, group string, joined uint64) (changed bool, _ error) {
-	if canGrow, err := p.canGrow(ctx, group); err != nil || !canGrow {
+// shards is the number of shards that the caller expects, so that a group which an operator has laid out stays as it
+// is. joined is a node that must count, because its agent has just started, or 0.
+func (p *Provisioner) Grow(ctx context.Context, group string, shards int, joined uint64) (changed bool, _ error) {
+	if canGrow, err := p.canGrow(ctx, group, shards); err != nil || !canGrow {
 		return false, err
 	}
 	layout, err := p.setGrownLayout(ctx, group, joined)
@@ -34,10 +35,11 @@ func (p *Provisioner) Grow(ctx context.Context, group string, joined uint64) (ch
 	}
 	if layout.Observers > 0 {
 		p.reportf("%s gets a second copy, which only follows: a failover needs a third machine", group)
-		return true, p.awaitObserver(ctx, group)
+		return true, p.awaitShards(ctx, group, shards, hasObserver)
 	}
 	p.reportf("%s grows to %d copies", group, layout.Replicas)
-	if err := p.awaitVoters(ctx, group); err != nil { // until then, the verdict may be about the former policy
+	// Until the copies vote, the verdict on the promises may be about the former policy.
+	if err := p.awaitShards(ctx, group, shards, hasAllVoters); err != nil {
 		return true, err
 	}
 	if err := p.AwaitReplicated(ctx); err != nil {
@@ -46,8 +48,8 @@ func (p *Provisioner) Grow(ctx context.Context, group string, joined uint64) (ch
 	return true, p.shardWait().Kept(ctx, "" /* name: all */, 0 /* limit */)
 }
 
-// canGrow reports whether a group has its data, one shard, and one voting copy.
-func (p *Provisioner) canGrow(ctx context.Context, group string) (canGrow bool, _ error) {
+// canGrow reports whether a group has its data, the given number of shards, and one voting copy.
+func (p *Provisioner) canGrow(ctx context.Context, group string, shards int) (canGrow bool, _ error) {
 	err := p.Await(ctx, func(ctx context.Context) (string, error) { // a new member may not serve yet
 		exists, err := p.Exists(ctx, group)
 		if err != nil || !exists {
@@ -58,7 +60,11 @@ func (p *Provisioner) canGrow(ctx context.Context, group string) (canGrow bool, 
 			return "", err
 		}
 		policy, err := p.cluster.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: group})
-		canGrow = groups[group].GetShards() == 1 && policy.GetStored().GetPlacement().GetReplicas() == 1
+		canGrow = policy.GetStored().GetPlacement().GetReplicas() == 1
+		if actual := int(groups[group].GetShards()); canGrow && actual != shards {
+			p.warnf("%s keeps one copy, because it has %d shards, and the command expects %d", group, actual, shards)
+			canGrow = false
+		}
 		return "", err
 	})
 	return canGrow, err
@@ -134,31 +140,41 @@ func (p *Provisioner) machinesOf(ctx context.Context, group string) (nodes []uin
 	return nodes, err
 }
 
-func (p *Provisioner) awaitObserver(ctx context.Context, group string) error {
-	req := &clusterpb.ListShardsRequest{Group: group, Limit: 1}
-	return p.shardWait().Until(ctx, req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
-		st := resp.Shards[0]
-		for _, r := range st.Descriptor_.GetReplicas() {
-			if r.Kind == desc.Observer {
-				waiting := shardstatus.CopyOn(st, r.NodeId).GetWaiting()
-				reason := cmp.Or(waiting, fmt.Sprintf("n%d has not caught up", r.NodeId))
-				return reason, shardstatus.StateOf(st, r) == shardstatus.CaughtUp
-			}
+// awaitShards waits until each shard of a group has passed a check, which otherwise returns the reason.
+func (p *Provisioner) awaitShards(
+	ctx context.Context, group string, shards int, check func(*clusterpb.ShardStatus) (reason string, ok bool),
+) error {
+	wait := p.shardWait()
+	for id := range uint32(shards) {
+		req := &clusterpb.ListShardsRequest{Group: group, First: id, Limit: 1}
+		err := wait.Until(ctx, req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
+			return check(resp.Shards[0])
+		})
+		if err != nil {
+			return err
 		}
-		return "the second copy has no place yet", false
-	})
+	}
+	return nil
 }
 
-func (p *Provisioner) awaitVoters(ctx context.Context, group string) error {
-	req := &clusterpb.ListShardsRequest{Group: group, Limit: 1}
-	return p.shardWait().Until(ctx, req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
-		st, voters := resp.Shards[0], 0
-		for _, r := range st.Descriptor_.GetReplicas() {
-			if r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER {
-				voters++
-			}
+func hasObserver(st *clusterpb.ShardStatus) (reason string, ok bool) {
+	for _, r := range st.Descriptor_.GetReplicas() {
+		if r.Kind == desc.Observer {
+			waiting := shardstatus.CopyOn(st, r.NodeId).GetWaiting()
+			reason := cmp.Or(waiting, fmt.Sprintf("n%d has not caught up", r.NodeId))
+			return reason, shardstatus.StateOf(st, r) == shardstatus.CaughtUp
 		}
-		reason := cmp.Or(shardstatus.WhyNotReady(st), fmt.Sprintf("%d of %d copies vote", voters, fullCopies))
-		return reason, voters >= fullCopies
-	})
+	}
+	return "the second copy has no place yet", false
+}
+
+func hasAllVoters(st *clusterpb.ShardStatus) (reason string, ok bool) {
+	voters := 0
+	for _, r := range st.Descriptor_.GetReplicas() {
+		if r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER {
+			voters++
+		}
+	}
+	reason = cmp.Or(shardstatus.WhyNotReady(st), fmt.Sprintf("%d of %d copies vote", voters, fullCopies))
+	return reason, voters >= fullCopies
 }

@@ -10,6 +10,7 @@
 //	group.go      converts between a group's declaration and its records
 //	export.go     describes a cluster as a declaration
 //	database.go   creates a database, empty or from backups
+//	restore.go    restores the shards of a new database
 //	grow.go       adds copies to a database that has started on one machine
 package provision
 

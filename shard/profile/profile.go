@@ -57,6 +57,8 @@ type Profile struct {
 	// Backups is set if the agent's file accepts "backup: {url: URL}" for a [Repository] that the group owns, and
 	// "restore_from: {url: URL}" for one that it only reads.
 	Backups bool `yaml:"backups,omitempty"`
+	// Sharding is nil unless the database's clients can spread one dataset over the shards of a group.
+	Sharding *Sharding `yaml:"sharding,omitempty"`
 
 	// Declaration is a template for the keys settings and objects of the group's first declaration. It may be empty.
 	// The users of applications belong into objects or settings.users. A group gets neither before its first restore.
@@ -91,12 +93,24 @@ const (
 	CreatesDatabase Creation = "database" // and a user of the same name, who owns it
 )
 
+// Sharding describes a sharded group, whose clients find the shard of each key themselves. Shard i listens on
+// Profile.Port + i. No address leads to the primary of such a group, so the templates get neither Values.Primary nor
+// Values.Standbys. They recognize the group by Values.Shards.
+type Sharding struct {
+	// Max is the largest number of shards.
+	Max int `yaml:"max"`
+	// Setting is the key of the group's settings that Profile.Declaration sets to true in a sharded group.
+	Setting string `yaml:"setting"`
+	// Limits says in a few sentences what a sharded group cannot do. The tools print it before they create one.
+	Limits string `yaml:"limits,omitempty"`
+}
+
 // Pod describes the container of the agent.
 type Pod struct {
 	// File is a template for further keys of the agent's file.
 	File string `yaml:"file,omitempty"`
 	// Variables has templates for the keys of the application's Secret. The default is DATABASE_URL with
-	// Profile.Connection.
+	// Profile.Connection. The Secret omits a key whose template yields nothing.
 	Variables map[string]string `yaml:"variables"`
 	// StopSeconds is how long the servers may need to save their data when the agent stops.
 	StopSeconds int `yaml:"stop_seconds,omitempty"`
@@ -156,10 +170,16 @@ func (p Profile) Validate() error {
 	if _, err := regexp.Compile(p.ReservedNames); err != nil {
 		errs = append(errs, fmt.Errorf("reserved_names: %w", err))
 	}
+	if s := p.Sharding; s != nil && (s.Max < 1 || p.Port+s.Max > 1<<16 || s.Setting == "") {
+		errs = append(errs, errors.New("sharding: want a setting, and a max of at least 1 whose ports exist"))
+	}
 	templates := []string{p.Declaration, p.Connection, p.Client, p.Advice, p.Pod.File}
 	templates = slices.AppendSeq(templates, maps.Values(p.OtherConnections))
 	for _, text := range slices.AppendSeq(templates, maps.Values(p.Pod.Variables)) {
 		_, err := Values{}.Expand(text)
+		if err == nil && p.Sharding != nil {
+			_, err = Values{Shards: 1}.Expand(text)
+		}
 		errs = append(errs, err)
 	}
 	return errors.Join(errs...)
@@ -184,6 +204,17 @@ func (p Profile) AdmitsClients() bool { return strings.Contains(p.Declaration, "
 func (p Profile) CheckApp(name string) error {
 	if !appName.MatchString(name) || regexp.MustCompile(`^(`+p.ReservedNames+`)$`).MatchString(name) {
 		return errors.New("want a name of lower-case letters, digits and underscores that is not reserved")
+	}
+	return nil
+}
+
+// CheckShards returns an error unless a sharded group can have n shards.
+func (p Profile) CheckShards(n int) error {
+	if p.Sharding == nil {
+		return fmt.Errorf("%s does not support shards", p.Program())
+	}
+	if n < 1 || n > p.Sharding.Max {
+		return fmt.Errorf("invalid number %d (valid: 1 to %d)", n, p.Sharding.Max)
 	}
 	return nil
 }

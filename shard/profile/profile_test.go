@@ -29,6 +29,9 @@ func TestParseRefusesInvalidProfile(t *testing.T) {
 		smallest + "reserved_names: (":           "reserved_names",
 		smallest + "connection: '{{.Unknown}}'":  "Unknown",
 		smallest + "pod: {variables: {A: '{{'}}": "unclosed action",
+
+		smallest + "sharding: {max: 4}": "sharding: want a setting",
+		smallest + "sharding: {max: 4, setting: s}\nadvice: '{{if .Shards}}{{.Unknown}}{{end}}'": "Unknown",
 	} {
 		if _, err := Parse([]byte(text)); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%q: got the error %v, want %q", text, err, want)

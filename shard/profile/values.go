@@ -24,6 +24,7 @@ type Values struct {
 	App     string   // the name of what Profile.Creates, and of the secret with its password
 	Clients string   // the network from which clients connect, such as 10.0.0.0/24, or "all"
 	Names   []string // further DNS names and IP addresses for the servers' certificates
+	Shards  int      // of a sharded group (see Sharding), and otherwise 0
 
 	Password  string // empty if the text will be shown to others
 	RootsFile string // the client's file with the CAs of the servers, if Profile.TLS is set
@@ -31,7 +32,7 @@ type Values struct {
 	// All addresses are HOST:PORT.
 	Primary   string              // moves with the primary, as a virtual IP address does; may be empty
 	Standbys  string              // leads to a standby; only in Kubernetes
-	Leader    string              // of the server that is the primary at present; set if Primary is empty
+	Leader    string              // of the present primary of shard 0; set if Primary is empty
 	Endpoints []string            // of all servers; set if Primary is empty
 	Addresses map[string][]string // at which clients reach each of Profile.Ports
 

@@ -54,6 +54,10 @@ Argo CD, tell the chart the kinds that the cluster has.
   {{- fail "the name of the release may have at most 40 characters: shorten it, or set fullnameOverride" -}}
 {{- else if and (or $backup $restore.url) (not $db.backups) -}}
   {{- fail (printf "backup and restore: the database %s has no backups" .Values.database.name) -}}
+{{- else if and .Values.shards (not $db.sharding) -}}
+  {{- fail (printf "shards: the database %s does not support shards" .Values.database.name) -}}
+{{- else if gt (int .Values.shards) (int (dig "sharding" "max" 0 $db)) -}}
+  {{- fail (printf "shards: the database %s supports at most %d" $db.name (int $db.sharding.max)) -}}
 {{- else if and $restore.snapshotKey (not $db) -}}
   {{- fail "restore.snapshotKey: a release without a database has no volume for snapshots" -}}
 {{- else if and $db .Values.storage.wal (not (dig "pod" "wal_key" "" $db)) -}}
@@ -105,10 +109,10 @@ namespace: {{ quote $root.Release.Namespace }}
 {{ include "cairn.marks" (list $root (index (append . dict) 2)) }}
 {{- end }}
 
-{{/* The suffixes of the database's Services for clients, separated by commas. */}}
+{{/* The suffixes of the database's Services for clients, separated by commas. Each shard has its own primary. */}}
 {{- define "cairn.services" -}}
 {{- with include "cairn.database" . | fromYaml -}}
-{{ concat (list "rw" "ro") (keys (.ports | default dict) | sortAlpha) | join "," }}
+{{ concat (empty $.Values.shards | ternary (list "rw" "ro") (list)) (keys (.ports | default dict) | sortAlpha) | join "," }}
 {{- end -}}
 {{- end }}
 
@@ -152,6 +156,9 @@ env:
   - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
   {{- with include "cairn.database" . | fromYaml }}
   - {name: DATABASE, value: {{ .name }}}
+  {{- end }}
+  {{- with .Values.shards }}
+  - {name: SHARDS, value: {{ int . | quote }}}
   {{- end }}
 {{- end }}
 
@@ -221,6 +228,12 @@ names:
   {{- range include "cairn.services" . | splitList "," }}
   {{- include "cairn.hosts" (list $ (print "-" .)) | splitList "," | toYaml | nindent 2 }}
   {{- end }}
+{{- if .Values.shards }}
+seeds:
+  {{- range until (min .Values.replicas 3 | int) }}
+  - {{ $name }}-{{ . }}.{{ include "cairn.domain" $ }}
+  {{- end }}
+{{- end }}
 backup: {{ .Values.backup.url | quote }}
 restore: {{ toJson .Values.restore }}
 existingSecret: {{ .Values.existingSecret | quote }}

@@ -42,9 +42,10 @@ spec:
     {{- include "cairn.selector" . | nindent 4 }}
   ports:
     - {name: cairn, port: 7400, targetPort: cairn}
----
 {{- if $db }}
+{{- if not .Values.shards }}
 {{- $server := dict "root" . "name" $db.name "port" $db.port "target" $db.port }}
+---
 # The primary. Its sidecar sets the selector.
 {{ include "cairn.service" (set $server "suffix" "rw") }}
   # A new primary need not wait for its next probe.
@@ -55,6 +56,7 @@ spec:
   selector:
     {{- include "cairn.selector" . | nindent 4 }}
     cairndb.github.io/role: standby
+{{- end }}
 {{- range $name, $port := $db.ports }}
 ---
 # A port on which all agents serve clients.
@@ -63,6 +65,7 @@ spec:
     {{- include "cairn.selector" $ | nindent 4 }}
 {{- end }}
 {{- else }}
+---
 # The address for the clients of etcd's API.
 {{ include "cairn.service" (dict "root" . "suffix" "" "name" "cairn" "port" 7400 "target" "cairn") }}
   selector:

@@ -174,6 +174,9 @@ spec:
             {{- range $portName, $port := $db.ports }}
             - {name: {{ $portName }}, containerPort: {{ $port }}}
             {{- end }}
+            {{- range untilStep 1 (int .Values.shards) 1 }}
+            - {name: database-{{ . }}, containerPort: {{ add $db.port . }}}
+            {{- end }}
           {{- $resources := dict "requests" (pick $server "cpu" "memory") "limits" (pick $server "memory") }}
           resources: {{ merge (deepCopy $server.resources) $resources | toJson }}
           {{- $security := deepCopy .Values.containerSecurityContext }}

@@ -16,6 +16,7 @@ var referenceToSecret = regexp.MustCompile(`^\$\{secret:([\w.-]+)\}$`)
 // so that it still resets its key.
 func (g *Group) SetDefaults(defaults *Group) {
 	g.Storage = cmp.Or(g.Storage, defaults.Storage)
+	g.Shards = cmp.Or(g.Shards, defaults.Shards)
 	policy := Policy{}
 	maps.Copy(policy, defaults.Policy)
 	maps.Copy(policy, g.Policy)

@@ -19,6 +19,8 @@ type Layout struct {
 	// Grows is set if the single copy is only a start. The declaration then has no number of copies, because applying
 	// it later would delete the new ones.
 	Grows bool
+	// Shards is profile.Values.Shards.
+	Shards int
 }
 
 const growsComment = "# The policy has no replicas, because cairn join raises them from 1 to 3."
@@ -36,14 +38,26 @@ func LayoutOf(text string, g *declaration.Group) Layout {
 	return Layout{Replicas: cmp.Or(replicas, 3)}
 }
 
+// ShardsOf returns the number of shards if a declaration describes a sharded group of a database, and otherwise 0.
+func ShardsOf(p profile.Profile, g *declaration.Group) int {
+	if p.Sharding == nil || g.Settings[p.Sharding.Setting] != true {
+		return 0
+	}
+	return int(max(g.Shards, 1))
+}
+
 // Declaration returns the text of the first declaration of a database, from the profile of its agent.
 func Declaration(p profile.Profile, v profile.Values, l Layout) (string, error) {
+	v.Shards = l.Shards
 	rest, err := v.Expand(p.Declaration)
 	if err != nil {
 		return "", fmt.Errorf("the profile of %s: %w", p.Name, err)
 	}
 	var b strings.Builder
 	fmt.Fprintf(&b, "version: %d\ngroups:\n  %s:\n    storage: %s\n", declaration.Version, p.Group, p.Name)
+	if l.Shards > 0 {
+		fmt.Fprintf(&b, "    shards: %d\n", l.Shards)
+	}
 	switch {
 	case l.Grows && l.Backups:
 		fmt.Fprintf(&b, "    %s\n    policy:\n", growsComment)

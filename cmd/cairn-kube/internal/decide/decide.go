@@ -29,6 +29,8 @@ type State struct {
 	Volumes []string `yaml:"volumes,flow"`
 	// Database is the kind of database on those volumes, as its profile names it. It is empty if there is none.
 	Database string `yaml:"database,omitempty"`
+	// Shards is the chart's value of that name. It is fixed, because each shard has its part of the keys.
+	Shards int `yaml:"shards,omitempty"`
 	// Provisioned is set once the database is known to be the right one: a new one, or the one in the repository.
 	Provisioned bool `yaml:"provisioned,omitempty"`
 	// Restored is the request from which that database came. It is zero if the database started empty.

@@ -127,6 +127,20 @@ func TestReadiness(t *testing.T) {
 	wantReason(t, "witness", WhyNotSpare(3, withWitness, &metapb.PlacementPolicy{Replicas: 2, Witnesses: 1}), "")
 }
 
+func TestPodWithSeveralShardsNeedsOnlyItsVotingCopies(t *testing.T) {
+	servers := []Server{{0, "cloning"}, {1, RoleStandby}, {2, RolePrimary}, {3, RoleStandby}}
+	for n, want := range []string{"", "cloning", RoleStandby, RolePrimary, RolePrimary} {
+		if got := RoleOf(servers[:n]); got != want || AllServe(servers[:n]) {
+			t.Errorf("%v: got the role %q, want %q, and not all serving", servers[:n], got, want)
+		}
+	}
+	first := rangeOn(1, 2, 3)
+	wantReason(t, "voter", WhyNotVoting(3, first, servers), "neither leads nor streams")
+	wantReason(t, "voter that streams", WhyNotVoting(3, first, []Server{{0, RoleStandby}}), "")
+	first[0].Descriptor_.Replicas[2].Role = metapb.ReplicaRole_REPLICA_ROLE_LEARNER
+	wantReason(t, "new copy", WhyNotVoting(3, first, servers), "")
+}
+
 func TestSurplusOmitsRemovedAndForeignNodes(t *testing.T) {
 	nodes := append(members(5), &metapb.NodeRecord{NodeId: 6, Name: "machine-7", State: active})
 	nodes[4].State = left

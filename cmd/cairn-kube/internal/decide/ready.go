@@ -18,6 +18,28 @@ const (
 	RoleObserver = "observer"
 )
 
+// Server is one of a pod's servers, as its agent reports it.
+type Server struct {
+	Shard uint32
+	State string
+}
+
+// RoleOf returns the state of a pod's most important server, or "" if it has none.
+func RoleOf(servers []Server) string {
+	role := ""
+	for _, s := range servers {
+		if role == "" || s.State == RolePrimary || !Serves(role) && Serves(s.State) {
+			role = s.State
+		}
+	}
+	return role
+}
+
+// AllServe reports whether a pod has servers, and all of them lead or stream.
+func AllServe(servers []Server) bool {
+	return len(servers) > 0 && !slices.ContainsFunc(servers, func(s Server) bool { return !Serves(s.State) })
+}
+
 // Leads reports whether a database in a state is the primary, or was elected and is being promoted.
 func Leads(role string) bool { return role == RolePrimary || role == "promoting" }
 
@@ -38,6 +60,23 @@ func WhyNotSettled(pod string, nodes []*metapb.NodeRecord, ranges []*clusterpb.I
 				return fmt.Sprintf("%s of %s still has a replica on the former node of this pod",
 					base.RangeID(r.Descriptor_.RangeId), r.Keyspace)
 			}
+		}
+	}
+	return ""
+}
+
+// WhyNotVoting returns why a pod that serves only some of its shards is not ready, or "". A copy that does not vote
+// yet does not count, because all pods may receive new copies at once while Cairn balances the shards.
+func WhyNotVoting(self uint64, shards []*clusterpb.IndexedRange, servers []Server) string {
+	for _, r := range shards {
+		own := desc.ReplicaOn(r.Descriptor_, base.NodeID(self))
+		if own == nil || own.Kind == desc.Witness {
+			continue
+		}
+		votes, _ := desc.Votes(own.Role)
+		serves := func(s Server) bool { return s.Shard == desc.ShardNumber(r.Descriptor_) && Serves(s.State) }
+		if votes && !slices.ContainsFunc(servers, serves) {
+			return "its copy of " + desc.ShardName(r.Descriptor_) + " neither leads nor streams"
 		}
 	}
 	return ""

@@ -40,15 +40,15 @@ const (
 )
 
 const agentUsage = `
-Three copies of %[1]s are running.
+%[1]s
 Press Ctrl-C to stop them and delete their data.
 
-In a second terminal, connect to the %[2]s:
+In a second terminal, connect to %[10]s:
   %[3]s
 
 Look at the cluster, here or in a browser:
   export CAIRN_HOST=%[4]s
-  %[5]s shard show %[6]s/0
+  %[5]s shard %[11]s
   %[5]s console
 
 Switch the %[2]s over. Then kill the node of the %[2]s, which restarts after %[7]s:
@@ -64,11 +64,12 @@ Change the declaration in this file, and apply it:
 type managed struct {
 	*database
 	agent      *installed.Agent // with the ports of this demo
+	shards     int              // see profile.Values
 	hasBackups bool
 }
 
-func runAgent(ctx context.Context, out io.Writer, name string) error {
-	m, err := newManaged(ctx, name)
+func runAgent(ctx context.Context, out io.Writer, name string, shards int) error {
+	m, err := newManaged(ctx, name, shards)
 	if err != nil {
 		return fmt.Errorf("demo: %w", err)
 	}
@@ -82,8 +83,17 @@ func runAgent(ctx context.Context, out io.Writer, name string) error {
 	return errors.Join(err, m.remove(out))
 }
 
-func newManaged(ctx context.Context, name string) (*managed, error) {
+func newManaged(ctx context.Context, name string, shards int) (*managed, error) {
 	agent, err := installed.Find(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	if shards > 0 {
+		if err := agent.CheckShards(shards); err != nil {
+			return nil, cli.UsageErrorf("--shards: %w", err)
+		}
+	}
+	agent.Port, err = freeport.ReserveRange(max(shards, 1))
 	if err != nil {
 		return nil, err
 	}
@@ -99,11 +109,11 @@ func newManaged(ctx context.Context, name string) (*managed, error) {
 	if err != nil {
 		return nil, errors.Join(err, os.RemoveAll(d.dir))
 	}
-	agent.Port, agent.HTTPPort = portOf(d.processes[0].Endpoint), portOf(free[0])
+	agent.HTTPPort = portOf(free[0])
 	for i, key := range slices.Collect(maps.Keys(agent.Ports)) {
 		agent.Ports[key] = portOf(free[i+1])
 	}
-	m := &managed{database: d, agent: agent}
+	m := &managed{database: d, agent: agent, shards: shards}
 	m.args, m.token = m.startArgs, pki.NewToken().Text()
 	for i := range m.processes {
 		node := &m.processes[i]
@@ -204,7 +214,7 @@ func (m *managed) setUp(ctx context.Context, out io.Writer) error {
 	}
 	defer func() { _ = conn.Close() }()
 	fmt.Fprintln(out, "creating the database")
-	v := profile.Values{Clients: "127.0.0.0/8"}
+	v := profile.Values{Clients: "127.0.0.0/8", Shards: m.shards}
 	if m.agent.Creates != "" {
 		v.App, v.Password = appName, rand.Text()
 	}
@@ -250,7 +260,7 @@ func (m *managed) awaitAgent(ctx context.Context, node *process) error {
 func (m *managed) declarationFile() string { return filepath.Join(m.dir, "cluster.yaml") }
 
 func (m *managed) provision(ctx context.Context, conn *grpc.ClientConn, v profile.Values) error {
-	text, err := initial.Declaration(m.agent.Profile, v, initial.Layout{Replicas: agentNodes})
+	text, err := initial.Declaration(m.agent.Profile, v, initial.Layout{Replicas: agentNodes, Shards: m.shards})
 	if err := cmp.Or(err, os.WriteFile(m.declarationFile(), []byte(text), 0o644)); err != nil {
 		return err
 	}
@@ -284,8 +294,19 @@ func (m *managed) printInstructions(out io.Writer, v profile.Values) error {
 		successor = m.processes[2]
 	}
 	cairn, _ := commandPaths(os.Args[0])
-	_, err = fmt.Fprintf(out, agentUsage, m.agent.Title, m.agent.Terms.Leader, client, m.processes[0].Host,
-		cairn, m.agent.Group, restartDelay, successor.Name, m.declarationFile())
+	summary := fmt.Sprintf("Three copies of %s are running.", m.agent.Title)
+	server, overview := "the "+m.agent.Terms.Leader, "show "+m.agent.Group+"/0"
+	if m.shards > 0 {
+		connection, err := v.Expand(m.agent.Connection)
+		if err != nil {
+			return err
+		}
+		summary = fmt.Sprintf("%s is running with %s, each in three copies. Applications connect to:\n  %s\n\n%s\n",
+			m.agent.Title, cli.Plural(m.shards, "shard", "shards"), connection, m.agent.Sharding.Limits)
+		server, overview = "a server", "ls "+m.agent.Group
+	}
+	_, err = fmt.Fprintf(out, agentUsage, summary, m.agent.Terms.Leader, client, m.processes[0].Host,
+		cairn, m.agent.Group, restartDelay, successor.Name, m.declarationFile(), server, overview)
 	return err
 }
 

@@ -33,10 +33,12 @@ func Command(e cli.Env, run Runner) *cobra.Command {
 are deleted when it ends.
 
 With NAME, it runs three copies of a database under the agent cairn-NAME, with the declaration of cairn setup NAME.
-That needs Linux, and the database's own programs.`,
+That needs Linux, and the database's own programs. With --shards, the database spreads its keys over several shards, and
+the demo prints what it cannot do then.`,
 		Example: `  cairn demo
   cairn demo --nodes 5
   cairn demo postgres
+  cairn demo valkey --shards 6
   cairn demo --database bin/shardkv     # then run: cairn demo kill --busiest
   cairn demo --database bin/shardkv --hot-spot
   cairn demo --listen-keyspace shards   # then run: cairn keyspace create shards --sharded`,
@@ -49,6 +51,7 @@ That needs Linux, and the database's own programs.`,
 		"run `PROGRAM` for each node; it must be a database that embeds Cairn, such as bin/shardkv")
 	hotSpot := c.Flags().Bool("hot-spot", false,
 		"with --database, start with one shard, and run a load whose hot spot makes shards split and merge")
+	shards := c.Flags().Int("shards", 0, "with NAME, spread the keys over `N` shards")
 	logs := c.Flags().Bool("log", false, "print the nodes' logs to stderr")
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if *nodes < 1 || *nodes > maxNodes {
@@ -60,6 +63,9 @@ That needs Linux, and the database's own programs.`,
 		if len(args) > 0 && (*program != "" || *keyspace != "" || *nodes != agentNodes || *logs) {
 			return cli.UsageErrorf("NAME excludes --nodes, --database, --listen-keyspace and --log")
 		}
+		if c.Flags().Changed("shards") && (len(args) == 0 || *shards < 1) {
+			return cli.UsageErrorf("--shards needs the NAME of a database, and a number of at least 1")
+		}
 		if err := platform.CheckNode(); err != nil {
 			return err
 		}
@@ -68,7 +74,7 @@ That needs Linux, and the database's own programs.`,
 		ctx, stop := signal.NotifyContext(c.Context(), syscall.SIGHUP) // clean up when the terminal is closed
 		defer stop()
 		if len(args) > 0 {
-			return runAgent(ctx, e.Out, args[0])
+			return runAgent(ctx, e.Out, args[0], *shards)
 		}
 		if *program != "" {
 			return runDatabase(ctx, e.Out, *program, *nodes, *hotSpot, run)

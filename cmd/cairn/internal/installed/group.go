@@ -9,19 +9,22 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/shardstatus"
 	"github.com/cairndb/cairn/node/security/pki"
 	"github.com/cairndb/cairn/shard/profile"
 )
 
-// Locate returns v with the addresses of the servers that run the agent's group. Leader is empty if none leads.
+// Locate returns v with the addresses of the servers that run the agent's group. Leader is that of shard 0, and
+// is empty if no copy of that shard serves.
 func (a *Agent) Locate(ctx context.Context, conn *grpc.ClientConn, v profile.Values) (profile.Values, error) {
-	resp, err := clusterpb.NewClusterClient(conn).ListShards(ctx, &clusterpb.ListShardsRequest{Group: a.Group})
+	req := &clusterpb.ListShardsRequest{Group: a.Group, Limit: 1}
+	resp, err := clusterpb.NewClusterClient(conn).ListShards(ctx, req)
 	if err != nil {
 		return v, err
 	}
 	v.Leader, v.Endpoints, v.Addresses = "", nil, map[string][]string{}
 	for _, agent := range resp.Group.GetAgents() {
-		if agent.Leaders > 0 {
+		if shardstatus.CopyOn(resp.Shards[0], agent.NodeId).GetServes() {
 			v.Leader = agent.Endpoint
 		}
 		if agent.Endpoint != "" { // a witness has none

@@ -47,6 +47,8 @@ func HasStore() bool {
 // adds the keys that the agent has chosen to m.Keys.
 func (m *Machine) Check(ctx context.Context) (r Report) {
 	switch {
+	case m.Shards > 0 && m.VirtualIP.IsValid():
+		r.refuse("virtual IP", errors.New("each shard has its own primary, which the clients find: omit --virtual-ip"))
 	case os.Geteuid() != 0:
 		r.refuse("user", errors.New("run this command as root"))
 	case !exists("/run/systemd/system") || !exists("/usr/lib/systemd/system/cairn.service"):
@@ -111,6 +113,9 @@ func (m *Machine) checkAgent(ctx context.Context, r *Report) {
 	}
 	if err == nil && r.Obstacle == "" { // otherwise the agent may have named the owner of the port
 		r.refuse("ports", checkPort(ctx, unit, host, strconv.Itoa(m.Agent.Port)))
+	}
+	for shard := 1; shard < m.Shards; shard++ {
+		r.refuse("ports", checkPort(ctx, unit, host, strconv.Itoa(m.Agent.Port+shard)))
 	}
 }
 

@@ -21,6 +21,9 @@ type Recovery struct {
 	RestoreFrom string `yaml:"restore_from,omitempty"` // the repository of the original, if the cluster is a clone
 	Passphrase  string `yaml:"passphrase,omitempty"`
 
+	// Shards is Machine.Shards. The backups fit only a group with the same number.
+	Shards int `yaml:"shards,omitempty"`
+
 	Keys       map[string]string `yaml:"set,omitempty"` // Machine.Keys
 	Connection string            `yaml:"connection,omitempty"`
 	// Restoring is set while the database has not come back from the backups. It must not start empty then.

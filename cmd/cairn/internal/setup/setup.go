@@ -52,6 +52,9 @@ type Machine struct {
 	VirtualIP   netip.Addr
 	Backup      *profile.Repository // which the group owns
 	RestoreFrom *profile.Repository // which the group only reads
+
+	// Shards is profile.Values.Shards. It decides which ports must be free, and is not written to the agent's file.
+	Shards int
 }
 
 // RootsFile returns the file with which clients verify the servers, or "" if those use no TLS.
@@ -101,6 +104,7 @@ func (m *Machine) JoinCommand() string {
 	for _, key := range slices.Sorted(maps.Keys(m.Keys)) {
 		words = append(words, "--set", key+"="+m.Keys[key])
 	}
+	add(m.Shards > 0, "--shards", m.Shards)
 	add(m.Backup != nil, "--backup", m.Backup)
 	add(m.RestoreFrom != nil, "--restore-from", m.RestoreFrom)
 	add(m.VirtualIP.IsValid(), "--virtual-ip", m.VirtualIP)
