@@ -155,6 +155,7 @@ func (n *Node) addServingParts(m *member) (err error) {
 		Node:      self,
 		ClusterID: n.disk.Identity().ClusterId,
 		Groups:    n.cfg.Shards,
+		Routes:    m.watchRoutes,
 		Events:    m.events,
 		Hosts:     n.hosts,
 		Logger:    log,
@@ -376,4 +377,9 @@ func (n *Node) startMember(m *member) error {
 	m.problems.Start()
 	m.console.Start()
 	return nil
+}
+
+// watchRoutes implements agentclient.RouteSource.
+func (m *member) watchRoutes(ctx context.Context, req *clusterpb.WatchRoutesRequest, send func([]byte) error) error {
+	return m.routes.Watch(ctx, req, func(part routefeed.Message) error { return send(part) })
 }

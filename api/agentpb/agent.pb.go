@@ -5333,6 +5333,231 @@ func (x *DrillResponse) GetAnswer() *metapb.DrillAnswer {
 	return nil
 }
 
+// RoutesRequest replaces all routes that the agent knows. See shard.Routes.
+type RoutesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	GroupId       uint64                 `protobuf:"varint,1,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	Shards        uint32                 `protobuf:"varint,2,opt,name=shards,proto3" json:"shards,omitempty"`
+	Routes        []*Route               `protobuf:"bytes,3,rep,name=routes,proto3" json:"routes,omitempty"`
+	Stale         bool                   `protobuf:"varint,4,opt,name=stale,proto3" json:"stale,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RoutesRequest) Reset() {
+	*x = RoutesRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[97]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RoutesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RoutesRequest) ProtoMessage() {}
+
+func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[97]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RoutesRequest.ProtoReflect.Descriptor instead.
+func (*RoutesRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{97}
+}
+
+func (x *RoutesRequest) GetGroupId() uint64 {
+	if x != nil {
+		return x.GroupId
+	}
+	return 0
+}
+
+func (x *RoutesRequest) GetShards() uint32 {
+	if x != nil {
+		return x.Shards
+	}
+	return 0
+}
+
+func (x *RoutesRequest) GetRoutes() []*Route {
+	if x != nil {
+		return x.Routes
+	}
+	return nil
+}
+
+func (x *RoutesRequest) GetStale() bool {
+	if x != nil {
+		return x.Stale
+	}
+	return false
+}
+
+type Route struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Leader        uint64                 `protobuf:"varint,3,opt,name=leader,proto3" json:"leader,omitempty"` // a replica
+	Copies        []*RouteCopy           `protobuf:"bytes,4,rep,name=copies,proto3" json:"copies,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Route) Reset() {
+	*x = Route{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[98]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Route) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Route) ProtoMessage() {}
+
+func (x *Route) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[98]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Route.ProtoReflect.Descriptor instead.
+func (*Route) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{98}
+}
+
+func (x *Route) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *Route) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *Route) GetLeader() uint64 {
+	if x != nil {
+		return x.Leader
+	}
+	return 0
+}
+
+func (x *Route) GetCopies() []*RouteCopy {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
+}
+
+type RouteCopy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Member        *Member                `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
+	Healthy       bool                   `protobuf:"varint,2,opt,name=healthy,proto3" json:"healthy,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RouteCopy) Reset() {
+	*x = RouteCopy{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[99]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RouteCopy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RouteCopy) ProtoMessage() {}
+
+func (x *RouteCopy) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[99]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RouteCopy.ProtoReflect.Descriptor instead.
+func (*RouteCopy) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{99}
+}
+
+func (x *RouteCopy) GetMember() *Member {
+	if x != nil {
+		return x.Member
+	}
+	return nil
+}
+
+func (x *RouteCopy) GetHealthy() bool {
+	if x != nil {
+		return x.Healthy
+	}
+	return false
+}
+
+type RoutesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RoutesResponse) Reset() {
+	*x = RoutesResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[100]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RoutesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RoutesResponse) ProtoMessage() {}
+
+func (x *RoutesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[100]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RoutesResponse.ProtoReflect.Descriptor instead.
+func (*RoutesResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{100}
+}
+
 var File_api_agentpb_agent_proto protoreflect.FileDescriptor
 
 const file_api_agentpb_agent_proto_rawDesc = "" +
@@ -5711,11 +5936,25 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\fDrillRequest\x12,\n" +
 	"\x04call\x18\x01 \x01(\v2\x18.cairn.meta.v1.DrillCallR\x04call\"C\n" +
 	"\rDrillResponse\x122\n" +
-	"\x06answer\x18\x01 \x01(\v2\x1a.cairn.meta.v1.DrillAnswerR\x06answer*Y\n" +
+	"\x06answer\x18\x01 \x01(\v2\x1a.cairn.meta.v1.DrillAnswerR\x06answer\"\x87\x01\n" +
+	"\rRoutesRequest\x12\x19\n" +
+	"\bgroup_id\x18\x01 \x01(\x04R\agroupId\x12\x16\n" +
+	"\x06shards\x18\x02 \x01(\rR\x06shards\x12-\n" +
+	"\x06routes\x18\x03 \x03(\v2\x15.cairn.agent.v1.RouteR\x06routes\x12\x14\n" +
+	"\x05stale\x18\x04 \x01(\bR\x05stale\"~\n" +
+	"\x05Route\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x16\n" +
+	"\x06leader\x18\x03 \x01(\x04R\x06leader\x121\n" +
+	"\x06copies\x18\x04 \x03(\v2\x19.cairn.agent.v1.RouteCopyR\x06copies\"U\n" +
+	"\tRouteCopy\x12.\n" +
+	"\x06member\x18\x01 \x01(\v2\x16.cairn.agent.v1.MemberR\x06member\x12\x18\n" +
+	"\ahealthy\x18\x02 \x01(\bR\ahealthy\"\x10\n" +
+	"\x0eRoutesResponse*Y\n" +
 	"\tStartMode\x12\x1a\n" +
 	"\x16START_MODE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14START_MODE_BOOTSTRAP\x10\x01\x12\x16\n" +
-	"\x12START_MODE_RECOVER\x10\x022\xc5\x19\n" +
+	"\x12START_MODE_RECOVER\x10\x022\x92\x1a\n" +
 	"\x05Agent\x12G\n" +
 	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12A\n" +
 	"\x04Lend\x12\x1b.cairn.agent.v1.LendRequest\x1a\x1c.cairn.agent.v1.LendResponse\x12D\n" +
@@ -5760,7 +5999,8 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x0eSetCredentials\x12%.cairn.agent.v1.SetCredentialsRequest\x1a&.cairn.agent.v1.SetCredentialsResponse\x12G\n" +
 	"\x06Review\x12\x1d.cairn.agent.v1.ReviewRequest\x1a\x1e.cairn.agent.v1.ReviewResponse\x12J\n" +
 	"\aDeclare\x12\x1e.cairn.agent.v1.DeclareRequest\x1a\x1f.cairn.agent.v1.DeclareResponse\x12D\n" +
-	"\x05Drill\x12\x1c.cairn.agent.v1.DrillRequest\x1a\x1d.cairn.agent.v1.DrillResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
+	"\x05Drill\x12\x1c.cairn.agent.v1.DrillRequest\x1a\x1d.cairn.agent.v1.DrillResponse\x12K\n" +
+	"\x06Routes\x12\x1d.cairn.agent.v1.RoutesRequest\x1a\x1e.cairn.agent.v1.RoutesResponse(\x010\x01B&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
 
 var (
 	file_api_agentpb_agent_proto_rawDescOnce sync.Once
@@ -5775,7 +6015,7 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 }
 
 var file_api_agentpb_agent_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 105)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 109)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(StartMode)(0),                     // 0: cairn.agent.v1.StartMode
 	(*AttachRequest)(nil),              // 1: cairn.agent.v1.AttachRequest
@@ -5875,57 +6115,61 @@ var file_api_agentpb_agent_proto_goTypes = []any{
 	(*DeclareResponse)(nil),            // 95: cairn.agent.v1.DeclareResponse
 	(*DrillRequest)(nil),               // 96: cairn.agent.v1.DrillRequest
 	(*DrillResponse)(nil),              // 97: cairn.agent.v1.DrillResponse
-	nil,                                // 98: cairn.agent.v1.CopyStatus.NeedsEntry
-	nil,                                // 99: cairn.agent.v1.MemberStatus.NeedsEntry
-	nil,                                // 100: cairn.agent.v1.ReplaceRequest.OptionsEntry
-	nil,                                // 101: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	nil,                                // 102: cairn.agent.v1.VerifyResponse.DifferencesEntry
-	nil,                                // 103: cairn.agent.v1.VerifyResponse.ComputedEntry
-	nil,                                // 104: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	nil,                                // 105: cairn.agent.v1.Objects.SecretsEntry
-	(metapb.ShardAcks)(0),              // 106: cairn.meta.v1.ShardAcks
-	(*metapb.StorageTerms)(nil),        // 107: cairn.meta.v1.StorageTerms
-	(metapb.ShardPartition)(0),         // 108: cairn.meta.v1.ShardPartition
-	(*metapb.ShardPosition)(nil),       // 109: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),        // 110: cairn.meta.v1.ShardArchive
-	(*metapb.ShardGuarantees)(nil),     // 111: cairn.meta.v1.ShardGuarantees
-	(*metapb.Condition)(nil),           // 112: cairn.meta.v1.Condition
-	(*metapb.StorageVitals)(nil),       // 113: cairn.meta.v1.StorageVitals
-	(*metapb.ShardBackup)(nil),         // 114: cairn.meta.v1.ShardBackup
-	(metapb.ReplacementStep)(0),        // 115: cairn.meta.v1.ReplacementStep
-	(*metapb.ReplacementProgress)(nil), // 116: cairn.meta.v1.ReplacementProgress
-	(*metapb.ShardCut)(nil),            // 117: cairn.meta.v1.ShardCut
-	(*metapb.KeptData)(nil),            // 118: cairn.meta.v1.KeptData
-	(*metapb.ShardPart)(nil),           // 119: cairn.meta.v1.ShardPart
-	(*metapb.Review)(nil),              // 120: cairn.meta.v1.Review
-	(*metapb.Declared)(nil),            // 121: cairn.meta.v1.Declared
-	(*metapb.DrillCall)(nil),           // 122: cairn.meta.v1.DrillCall
-	(*metapb.DrillAnswer)(nil),         // 123: cairn.meta.v1.DrillAnswer
+	(*RoutesRequest)(nil),              // 98: cairn.agent.v1.RoutesRequest
+	(*Route)(nil),                      // 99: cairn.agent.v1.Route
+	(*RouteCopy)(nil),                  // 100: cairn.agent.v1.RouteCopy
+	(*RoutesResponse)(nil),             // 101: cairn.agent.v1.RoutesResponse
+	nil,                                // 102: cairn.agent.v1.CopyStatus.NeedsEntry
+	nil,                                // 103: cairn.agent.v1.MemberStatus.NeedsEntry
+	nil,                                // 104: cairn.agent.v1.ReplaceRequest.OptionsEntry
+	nil,                                // 105: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	nil,                                // 106: cairn.agent.v1.VerifyResponse.DifferencesEntry
+	nil,                                // 107: cairn.agent.v1.VerifyResponse.ComputedEntry
+	nil,                                // 108: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	nil,                                // 109: cairn.agent.v1.Objects.SecretsEntry
+	(metapb.ShardAcks)(0),              // 110: cairn.meta.v1.ShardAcks
+	(*metapb.StorageTerms)(nil),        // 111: cairn.meta.v1.StorageTerms
+	(metapb.ShardPartition)(0),         // 112: cairn.meta.v1.ShardPartition
+	(*metapb.ShardPosition)(nil),       // 113: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),        // 114: cairn.meta.v1.ShardArchive
+	(*metapb.ShardGuarantees)(nil),     // 115: cairn.meta.v1.ShardGuarantees
+	(*metapb.Condition)(nil),           // 116: cairn.meta.v1.Condition
+	(*metapb.StorageVitals)(nil),       // 117: cairn.meta.v1.StorageVitals
+	(*metapb.ShardBackup)(nil),         // 118: cairn.meta.v1.ShardBackup
+	(metapb.ReplacementStep)(0),        // 119: cairn.meta.v1.ReplacementStep
+	(*metapb.ReplacementProgress)(nil), // 120: cairn.meta.v1.ReplacementProgress
+	(*metapb.ShardCut)(nil),            // 121: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),            // 122: cairn.meta.v1.KeptData
+	(*metapb.ShardPart)(nil),           // 123: cairn.meta.v1.ShardPart
+	(*metapb.Review)(nil),              // 124: cairn.meta.v1.Review
+	(*metapb.Declared)(nil),            // 125: cairn.meta.v1.Declared
+	(*metapb.DrillCall)(nil),           // 126: cairn.meta.v1.DrillCall
+	(*metapb.DrillAnswer)(nil),         // 127: cairn.meta.v1.DrillAnswer
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
 	3,   // 0: cairn.agent.v1.AttachResponse.description:type_name -> cairn.agent.v1.Description
-	106, // 1: cairn.agent.v1.Description.acks:type_name -> cairn.meta.v1.ShardAcks
-	107, // 2: cairn.agent.v1.Description.terms:type_name -> cairn.meta.v1.StorageTerms
+	110, // 1: cairn.agent.v1.Description.acks:type_name -> cairn.meta.v1.ShardAcks
+	111, // 2: cairn.agent.v1.Description.terms:type_name -> cairn.meta.v1.StorageTerms
 	5,   // 3: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
 	7,   // 4: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
 	8,   // 5: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
 	8,   // 6: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	108, // 7: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
-	109, // 8: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	109, // 9: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	112, // 7: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
+	113, // 8: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	113, // 9: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
 	10,  // 10: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
 	9,   // 11: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
 	9,   // 12: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
 	9,   // 13: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
 	8,   // 14: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	109, // 15: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	113, // 15: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
 	25,  // 16: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
 	10,  // 17: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
 	26,  // 18: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	110, // 19: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
-	111, // 20: cairn.agent.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
-	112, // 21: cairn.agent.v1.CopyStatus.conditions:type_name -> cairn.meta.v1.Condition
-	98,  // 22: cairn.agent.v1.CopyStatus.needs:type_name -> cairn.agent.v1.CopyStatus.NeedsEntry
+	114, // 19: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	115, // 20: cairn.agent.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
+	116, // 21: cairn.agent.v1.CopyStatus.conditions:type_name -> cairn.meta.v1.Condition
+	102, // 22: cairn.agent.v1.CopyStatus.needs:type_name -> cairn.agent.v1.CopyStatus.NeedsEntry
 	27,  // 23: cairn.agent.v1.StartMemberRequest.identity:type_name -> cairn.agent.v1.Identity
 	0,   // 24: cairn.agent.v1.StartMemberRequest.mode:type_name -> cairn.agent.v1.StartMode
 	28,  // 25: cairn.agent.v1.StartMemberRequest.voters:type_name -> cairn.agent.v1.Peer
@@ -5936,123 +6180,128 @@ var file_api_agentpb_agent_proto_depIdxs = []int32{
 	43,  // 30: cairn.agent.v1.ListMembersResponse.members:type_name -> cairn.agent.v1.MemberStatus
 	27,  // 31: cairn.agent.v1.MemberStatus.identity:type_name -> cairn.agent.v1.Identity
 	44,  // 32: cairn.agent.v1.MemberStatus.members:type_name -> cairn.agent.v1.MemberProgress
-	112, // 33: cairn.agent.v1.MemberStatus.conditions:type_name -> cairn.meta.v1.Condition
-	99,  // 34: cairn.agent.v1.MemberStatus.needs:type_name -> cairn.agent.v1.MemberStatus.NeedsEntry
-	110, // 35: cairn.agent.v1.MemberStatus.archive:type_name -> cairn.meta.v1.ShardArchive
-	113, // 36: cairn.agent.v1.VitalsResponse.vitals:type_name -> cairn.meta.v1.StorageVitals
-	112, // 37: cairn.agent.v1.CheckResponse.conditions:type_name -> cairn.meta.v1.Condition
+	116, // 33: cairn.agent.v1.MemberStatus.conditions:type_name -> cairn.meta.v1.Condition
+	103, // 34: cairn.agent.v1.MemberStatus.needs:type_name -> cairn.agent.v1.MemberStatus.NeedsEntry
+	114, // 35: cairn.agent.v1.MemberStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	117, // 36: cairn.agent.v1.VitalsResponse.vitals:type_name -> cairn.meta.v1.StorageVitals
+	116, // 37: cairn.agent.v1.CheckResponse.conditions:type_name -> cairn.meta.v1.Condition
 	8,   // 38: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	114, // 39: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	100, // 40: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
-	115, // 41: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	118, // 39: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	104, // 40: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
+	119, // 41: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
 	8,   // 42: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
 	8,   // 43: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
-	116, // 44: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	117, // 45: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	117, // 46: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	101, // 47: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	118, // 48: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
-	119, // 49: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
+	120, // 44: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	121, // 45: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	121, // 46: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	105, // 47: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	122, // 48: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
+	123, // 49: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
 	82,  // 50: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
 	84,  // 51: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
 	84,  // 52: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
-	102, // 53: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	103, // 54: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
-	104, // 55: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	105, // 56: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
+	106, // 53: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	107, // 54: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
+	108, // 55: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	109, // 56: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
 	91,  // 57: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
-	120, // 58: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
+	124, // 58: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
 	91,  // 59: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
-	121, // 60: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
-	122, // 61: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
-	123, // 62: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
-	1,   // 63: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	4,   // 64: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	11,  // 65: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	13,  // 66: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	15,  // 67: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	17,  // 68: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	19,  // 69: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	21,  // 70: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	23,  // 71: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	29,  // 72: cairn.agent.v1.Agent.StartMember:input_type -> cairn.agent.v1.StartMemberRequest
-	31,  // 73: cairn.agent.v1.Agent.AddLearner:input_type -> cairn.agent.v1.AddLearnerRequest
-	33,  // 74: cairn.agent.v1.Agent.PromoteLearner:input_type -> cairn.agent.v1.PromoteLearnerRequest
-	35,  // 75: cairn.agent.v1.Agent.RemoveMember:input_type -> cairn.agent.v1.RemoveMemberRequest
-	37,  // 76: cairn.agent.v1.Agent.TransferLeadership:input_type -> cairn.agent.v1.TransferLeadershipRequest
-	39,  // 77: cairn.agent.v1.Agent.DeleteMember:input_type -> cairn.agent.v1.DeleteMemberRequest
-	41,  // 78: cairn.agent.v1.Agent.ListMembers:input_type -> cairn.agent.v1.ListMembersRequest
-	49,  // 79: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	45,  // 80: cairn.agent.v1.Agent.Vitals:input_type -> cairn.agent.v1.VitalsRequest
-	47,  // 81: cairn.agent.v1.Agent.Check:input_type -> cairn.agent.v1.CheckRequest
-	51,  // 82: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	53,  // 83: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	55,  // 84: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	57,  // 85: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	59,  // 86: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	61,  // 87: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
-	63,  // 88: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
-	65,  // 89: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
-	67,  // 90: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
-	69,  // 91: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
-	71,  // 92: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
-	73,  // 93: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
-	75,  // 94: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
-	77,  // 95: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
-	79,  // 96: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
-	81,  // 97: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
-	85,  // 98: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	87,  // 99: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	89,  // 100: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
-	92,  // 101: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
-	94,  // 102: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
-	96,  // 103: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
-	2,   // 104: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	6,   // 105: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	12,  // 106: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	14,  // 107: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	16,  // 108: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	18,  // 109: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	20,  // 110: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	22,  // 111: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	24,  // 112: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	30,  // 113: cairn.agent.v1.Agent.StartMember:output_type -> cairn.agent.v1.StartMemberResponse
-	32,  // 114: cairn.agent.v1.Agent.AddLearner:output_type -> cairn.agent.v1.AddLearnerResponse
-	34,  // 115: cairn.agent.v1.Agent.PromoteLearner:output_type -> cairn.agent.v1.PromoteLearnerResponse
-	36,  // 116: cairn.agent.v1.Agent.RemoveMember:output_type -> cairn.agent.v1.RemoveMemberResponse
-	38,  // 117: cairn.agent.v1.Agent.TransferLeadership:output_type -> cairn.agent.v1.TransferLeadershipResponse
-	40,  // 118: cairn.agent.v1.Agent.DeleteMember:output_type -> cairn.agent.v1.DeleteMemberResponse
-	42,  // 119: cairn.agent.v1.Agent.ListMembers:output_type -> cairn.agent.v1.ListMembersResponse
-	50,  // 120: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	46,  // 121: cairn.agent.v1.Agent.Vitals:output_type -> cairn.agent.v1.VitalsResponse
-	48,  // 122: cairn.agent.v1.Agent.Check:output_type -> cairn.agent.v1.CheckResponse
-	52,  // 123: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	54,  // 124: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	56,  // 125: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	58,  // 126: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	60,  // 127: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	62,  // 128: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
-	64,  // 129: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
-	66,  // 130: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
-	68,  // 131: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
-	70,  // 132: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
-	72,  // 133: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
-	74,  // 134: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
-	76,  // 135: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
-	78,  // 136: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
-	80,  // 137: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
-	83,  // 138: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
-	86,  // 139: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	88,  // 140: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	90,  // 141: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
-	93,  // 142: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
-	95,  // 143: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
-	97,  // 144: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
-	104, // [104:145] is the sub-list for method output_type
-	63,  // [63:104] is the sub-list for method input_type
-	63,  // [63:63] is the sub-list for extension type_name
-	63,  // [63:63] is the sub-list for extension extendee
-	0,   // [0:63] is the sub-list for field type_name
+	125, // 60: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
+	126, // 61: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
+	127, // 62: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
+	99,  // 63: cairn.agent.v1.RoutesRequest.routes:type_name -> cairn.agent.v1.Route
+	100, // 64: cairn.agent.v1.Route.copies:type_name -> cairn.agent.v1.RouteCopy
+	8,   // 65: cairn.agent.v1.RouteCopy.member:type_name -> cairn.agent.v1.Member
+	1,   // 66: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	4,   // 67: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	11,  // 68: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	13,  // 69: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	15,  // 70: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	17,  // 71: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	19,  // 72: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	21,  // 73: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	23,  // 74: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	29,  // 75: cairn.agent.v1.Agent.StartMember:input_type -> cairn.agent.v1.StartMemberRequest
+	31,  // 76: cairn.agent.v1.Agent.AddLearner:input_type -> cairn.agent.v1.AddLearnerRequest
+	33,  // 77: cairn.agent.v1.Agent.PromoteLearner:input_type -> cairn.agent.v1.PromoteLearnerRequest
+	35,  // 78: cairn.agent.v1.Agent.RemoveMember:input_type -> cairn.agent.v1.RemoveMemberRequest
+	37,  // 79: cairn.agent.v1.Agent.TransferLeadership:input_type -> cairn.agent.v1.TransferLeadershipRequest
+	39,  // 80: cairn.agent.v1.Agent.DeleteMember:input_type -> cairn.agent.v1.DeleteMemberRequest
+	41,  // 81: cairn.agent.v1.Agent.ListMembers:input_type -> cairn.agent.v1.ListMembersRequest
+	49,  // 82: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	45,  // 83: cairn.agent.v1.Agent.Vitals:input_type -> cairn.agent.v1.VitalsRequest
+	47,  // 84: cairn.agent.v1.Agent.Check:input_type -> cairn.agent.v1.CheckRequest
+	51,  // 85: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	53,  // 86: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	55,  // 87: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	57,  // 88: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	59,  // 89: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	61,  // 90: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	63,  // 91: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	65,  // 92: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	67,  // 93: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
+	69,  // 94: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
+	71,  // 95: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
+	73,  // 96: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
+	75,  // 97: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
+	77,  // 98: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
+	79,  // 99: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
+	81,  // 100: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
+	85,  // 101: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	87,  // 102: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	89,  // 103: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
+	92,  // 104: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
+	94,  // 105: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
+	96,  // 106: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
+	98,  // 107: cairn.agent.v1.Agent.Routes:input_type -> cairn.agent.v1.RoutesRequest
+	2,   // 108: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	6,   // 109: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	12,  // 110: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	14,  // 111: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	16,  // 112: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	18,  // 113: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	20,  // 114: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	22,  // 115: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	24,  // 116: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	30,  // 117: cairn.agent.v1.Agent.StartMember:output_type -> cairn.agent.v1.StartMemberResponse
+	32,  // 118: cairn.agent.v1.Agent.AddLearner:output_type -> cairn.agent.v1.AddLearnerResponse
+	34,  // 119: cairn.agent.v1.Agent.PromoteLearner:output_type -> cairn.agent.v1.PromoteLearnerResponse
+	36,  // 120: cairn.agent.v1.Agent.RemoveMember:output_type -> cairn.agent.v1.RemoveMemberResponse
+	38,  // 121: cairn.agent.v1.Agent.TransferLeadership:output_type -> cairn.agent.v1.TransferLeadershipResponse
+	40,  // 122: cairn.agent.v1.Agent.DeleteMember:output_type -> cairn.agent.v1.DeleteMemberResponse
+	42,  // 123: cairn.agent.v1.Agent.ListMembers:output_type -> cairn.agent.v1.ListMembersResponse
+	50,  // 124: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	46,  // 125: cairn.agent.v1.Agent.Vitals:output_type -> cairn.agent.v1.VitalsResponse
+	48,  // 126: cairn.agent.v1.Agent.Check:output_type -> cairn.agent.v1.CheckResponse
+	52,  // 127: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	54,  // 128: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	56,  // 129: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	58,  // 130: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	60,  // 131: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	62,  // 132: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	64,  // 133: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	66,  // 134: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	68,  // 135: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
+	70,  // 136: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
+	72,  // 137: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
+	74,  // 138: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
+	76,  // 139: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
+	78,  // 140: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
+	80,  // 141: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
+	83,  // 142: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
+	86,  // 143: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	88,  // 144: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	90,  // 145: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
+	93,  // 146: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
+	95,  // 147: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
+	97,  // 148: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
+	101, // 149: cairn.agent.v1.Agent.Routes:output_type -> cairn.agent.v1.RoutesResponse
+	108, // [108:150] is the sub-list for method output_type
+	66,  // [66:108] is the sub-list for method input_type
+	66,  // [66:66] is the sub-list for extension type_name
+	66,  // [66:66] is the sub-list for extension extendee
+	0,   // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }
@@ -6066,7 +6315,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   105,
+			NumMessages:   109,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -62,6 +62,7 @@ const (
 	Agent_Review_FullMethodName             = "/cairn.agent.v1.Agent/Review"
 	Agent_Declare_FullMethodName            = "/cairn.agent.v1.Agent/Declare"
 	Agent_Drill_FullMethodName              = "/cairn.agent.v1.Agent/Drill"
+	Agent_Routes_FullMethodName             = "/cairn.agent.v1.Agent/Routes"
 )
 
 // AgentClient is the client API for Agent service.
@@ -130,6 +131,9 @@ type AgentClient interface {
 	Declare(ctx context.Context, in *DeclareRequest, opts ...grpc.CallOption) (*DeclareResponse, error)
 	// Drill is the feature "drill" (shard.Driller).
 	Drill(ctx context.Context, in *DrillRequest, opts ...grpc.CallOption) (*DrillResponse, error)
+	// Routes is the feature "routes" (shard.RouteFollower). The agent sends one response when it needs the routes of its group. From then on, the node
+	// sends them after each change, and about once a second.
+	Routes(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RoutesRequest, RoutesResponse], error)
 }
 
 type agentClient struct {
@@ -559,6 +563,19 @@ func (c *agentClient) Drill(ctx context.Context, in *DrillRequest, opts ...grpc.
 	return out, nil
 }
 
+func (c *agentClient) Routes(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RoutesRequest, RoutesResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Agent_ServiceDesc.Streams[1], Agent_Routes_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[RoutesRequest, RoutesResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Agent_RoutesClient = grpc.BidiStreamingClient[RoutesRequest, RoutesResponse]
+
 // AgentServer is the server API for Agent service.
 // All implementations must embed UnimplementedAgentServer
 // for forward compatibility.
@@ -625,6 +642,9 @@ type AgentServer interface {
 	Declare(context.Context, *DeclareRequest) (*DeclareResponse, error)
 	// Drill is the feature "drill" (shard.Driller).
 	Drill(context.Context, *DrillRequest) (*DrillResponse, error)
+	// Routes is the feature "routes" (shard.RouteFollower). The agent sends one response when it needs the routes of its group. From then on, the node
+	// sends them after each change, and about once a second.
+	Routes(grpc.BidiStreamingServer[RoutesRequest, RoutesResponse]) error
 	mustEmbedUnimplementedAgentServer()
 }
 
@@ -757,6 +777,9 @@ func (UnimplementedAgentServer) Declare(context.Context, *DeclareRequest) (*Decl
 }
 func (UnimplementedAgentServer) Drill(context.Context, *DrillRequest) (*DrillResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Drill not implemented")
+}
+func (UnimplementedAgentServer) Routes(grpc.BidiStreamingServer[RoutesRequest, RoutesResponse]) error {
+	return status.Error(codes.Unimplemented, "method Routes not implemented")
 }
 func (UnimplementedAgentServer) mustEmbedUnimplementedAgentServer() {}
 func (UnimplementedAgentServer) testEmbeddedByValue()               {}
@@ -1510,6 +1533,13 @@ func _Agent_Drill_Handler(srv interface{}, ctx context.Context, dec func(interfa
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Agent_Routes_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(AgentServer).Routes(&grpc.GenericServerStream[RoutesRequest, RoutesResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Agent_RoutesServer = grpc.BidiStreamingServer[RoutesRequest, RoutesResponse]
+
 // Agent_ServiceDesc is the grpc.ServiceDesc for Agent service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1683,6 +1713,12 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 			StreamName:    "Watch",
 			Handler:       _Agent_Watch_Handler,
 			ServerStreams: true,
+		},
+		{
+			StreamName:    "Routes",
+			Handler:       _Agent_Routes_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
 		},
 	},
 	Metadata: "api/agentpb/agent.proto",

@@ -232,7 +232,8 @@ type RoutedGroup struct {
 	KeyspaceId        uint64                 `protobuf:"varint,1,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
 	CreatedUnixMicros int64                  `protobuf:"varint,2,opt,name=created_unix_micros,json=createdUnixMicros,proto3" json:"created_unix_micros,omitempty"`
 	Partition         metapb.ShardPartition  `protobuf:"varint,3,opt,name=partition,proto3,enum=cairn.meta.v1.ShardPartition" json:"partition,omitempty"`
-	Shards            uint32                 `protobuf:"varint,4,opt,name=shards,proto3" json:"shards,omitempty"` // of a modulo group; 0 in a partitioned group
+	Shards            uint32                 `protobuf:"varint,4,opt,name=shards,proto3" json:"shards,omitempty"`                  // of a modulo group; 0 in a partitioned group
+	GroupId           uint64                 `protobuf:"varint,5,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"` // the id that the group's database knows (shard.Copy.GroupID)
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -291,6 +292,13 @@ func (x *RoutedGroup) GetPartition() metapb.ShardPartition {
 func (x *RoutedGroup) GetShards() uint32 {
 	if x != nil {
 		return x.Shards
+	}
+	return 0
+}
+
+func (x *RoutedGroup) GetGroupId() uint64 {
+	if x != nil {
+		return x.GroupId
 	}
 	return 0
 }
@@ -565,13 +573,14 @@ const file_api_clusterpb_routes_proto_rawDesc = "" +
 	"\aremoved\x18\x04 \x03(\rR\aremoved\x12\x1a\n" +
 	"\bcomplete\x18\x05 \x01(\bR\bcomplete\x12\x16\n" +
 	"\x06cursor\x18\x06 \x01(\tR\x06cursor\x12\x14\n" +
-	"\x05stale\x18\a \x01(\bR\x05stale\"\xb3\x01\n" +
+	"\x05stale\x18\a \x01(\bR\x05stale\"\xce\x01\n" +
 	"\vRoutedGroup\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12.\n" +
 	"\x13created_unix_micros\x18\x02 \x01(\x03R\x11createdUnixMicros\x12;\n" +
 	"\tpartition\x18\x03 \x01(\x0e2\x1d.cairn.meta.v1.ShardPartitionR\tpartition\x12\x16\n" +
-	"\x06shards\x18\x04 \x01(\rR\x06shards\"\xc2\x01\n" +
+	"\x06shards\x18\x04 \x01(\rR\x06shards\x12\x19\n" +
+	"\bgroup_id\x18\x05 \x01(\x04R\agroupId\"\xc2\x01\n" +
 	"\n" +
 	"RoutedNode\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +

@@ -34,6 +34,7 @@ const (
 	FeatureCheck       = "check"
 	FeatureDescribe    = "describe"
 	FeatureRaft        = "raft"
+	FeatureRoutes      = "routes"
 	FeatureInSync      = string(shard.InSync)
 	FeatureUpstream    = string(shard.Upstream)
 	FeatureRecovery    = string(shard.Recovery)

@@ -1,6 +1,7 @@
 package routefeed
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -41,6 +42,7 @@ func startFeed(ctx context.Context, cfg *Config, record *metapb.KeyspaceRecord, 
 		KeyspaceId:        record.KeyspaceId,
 		CreatedUnixMicros: record.CreatedUnixMicros,
 		Partition:         record.ShardGroup.Partition,
+		GroupId:           cmp.Or(record.First.GetShard().GetGroupId(), record.KeyspaceId),
 	}
 	if !desc.PartitionedGroup(record.ShardGroup) {
 		group.Shards = record.ShardGroup.Shards

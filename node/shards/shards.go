@@ -31,8 +31,9 @@ type Config struct {
 	Node      base.NodeID
 	ClusterID uint64
 	Groups    []Group
-	Events    *events.Log     // nil: events are discarded
-	Hosts     *hosts.Resolver // resolves the endpoints of databases; nil: a new one, which stores nothing
+	Routes    agentclient.RouteSource // for the agents that follow the routes of their group
+	Events    *events.Log             // nil: events are discarded
+	Hosts     *hosts.Resolver         // resolves the endpoints of databases; nil: a new one, which stores nothing
 	Logger    *slog.Logger
 }
 
@@ -79,7 +80,7 @@ func New(cfg Config, st *store.Store, rt *router.Router, n router.Nodes) (*Shard
 	s.registry = newRegistry(h, s.newCopy)
 	s.resharder = newResharder(h, s.registry)
 	for _, g := range cfg.Groups {
-		if err := s.addGroup(g, cfg.ClusterID); err != nil {
+		if err := s.addGroup(g, cfg.ClusterID, cfg.Routes); err != nil {
 			cancel()
 			return nil, err
 		}
@@ -210,7 +211,7 @@ func (s *Shards) Own(ctx context.Context, req *clusterpb.OwnRequest) (*clusterpb
 }
 
 // addGroup sets up the storage and the monitor of a group. The store must not have started.
-func (s *Shards) addGroup(cfg Group, cluster uint64) (err error) {
+func (s *Shards) addGroup(cfg Group, cluster uint64, routes agentclient.RouteSource) (err error) {
 	g := &localGroup{
 		Group:        cfg,
 		backupSlots:  semaphore.NewWeighted(concurrentBackups),
@@ -225,6 +226,7 @@ func (s *Shards) addGroup(cfg Group, cluster uint64) (err error) {
 			Group:      g.Name,
 			Socket:     g.Socket,
 			Store:      s.host.store,
+			Routes:     routes,
 			Events:     s.host.events,
 			Logger:     s.host.logger,
 		})

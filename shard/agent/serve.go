@@ -169,6 +169,8 @@ func hasFeature(s any, feature string) (ok bool) {
 		_, ok = s.(shard.Declarer)
 	case agentwire.FeatureDrill:
 		_, ok = s.(shard.Driller)
+	case agentwire.FeatureRoutes:
+		_, ok = s.(shard.RouteFollower)
 	case agentwire.FeatureVitals:
 		_, ok = s.(shard.Monitored)
 	case agentwire.FeatureCheck:

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -41,6 +42,7 @@ type Config struct {
 	Group      string       // the name of the shard group
 	Socket     string       // the path of the agent's Unix socket
 	Store      *store.Store // lends the leases of its ranges
+	Routes     RouteSource  // must not be nil if the agent has the feature "routes"
 	Events     *events.Log  // nil: events are discarded
 	Logger     *slog.Logger // must not be nil
 }
@@ -189,6 +191,7 @@ func (a *Client) attach(ctx context.Context, restored bool) (*session, error) {
 			agentwire.FeatureReplace, agentwire.FeatureSplit, agentwire.FeatureStamp, agentwire.FeatureKeep,
 			agentwire.FeatureSalvage, agentwire.FeatureCredentials, agentwire.FeatureDeclare, agentwire.FeatureDrill,
 			agentwire.FeatureVitals, agentwire.FeatureCheck, agentwire.FeatureDescribe, agentwire.FeatureRaft,
+			agentwire.FeatureRoutes,
 		},
 	})
 	switch {
@@ -225,6 +228,9 @@ func (a *Client) serve(ctx context.Context, copies Copies, current *session) err
 	})
 	copies.OnAttached()
 	a.wg.Go(func() { end(a.watch(current.outgoing(ctx), copies)) })
+	if slices.Contains(current.features, agentwire.FeatureRoutes) {
+		a.wg.Go(func() { a.relayRoutes(current.outgoing(ctx)) })
+	}
 	end(a.renew(ctx, copies))
 	a.session.Store(nil)
 	a.lender.OnDetached()
