@@ -199,6 +199,9 @@ type Options struct {
 	// InMemory means that the servers keep their data in memory. Cairn then places a copy only where its memory fits.
 	// The kit reports the disks in any case.
 	InMemory bool
+	// MemoryLimit is the memory, in bytes, that the operator allows the servers of this agent together. Unless it is 0,
+	// they form a pool of their own, with at most the capacity of the machine. It counts only with InMemory.
+	MemoryLimit int64
 	// Capabilities may list shard.Upstream, and shard.Recovery if Follow sets records aside.
 	Capabilities []shard.Capability
 	// NewDriver returns the driver for a server. It must not talk to that server, which may not run yet.

@@ -37,7 +37,10 @@ func (s *Storage) pools() map[shard.Use]shard.Pool {
 		if !s.opts.InMemory {
 			return found
 		}
-		memory := shard.Pool{ID: process.MemoryID(), Capacity: process.ServerMemory()}
+		memory := shard.Pool{ID: process.MemoryID(), Capacity: s.opts.memory()}
+		if s.opts.MemoryLimit > 0 {
+			memory.ID = "memory of " + s.cfg.Group
+		}
 		for _, m := range s.existingCopies() {
 			memory.Used += m.view.Load().seen.promisedMemory(memory.Capacity)
 		}
@@ -46,11 +49,19 @@ func (s *Storage) pools() map[shard.Use]shard.Pool {
 	})
 }
 
+// memory returns the bytes of memory that the servers may use together.
+func (o *Options) memory() int64 {
+	if o.MemoryLimit > 0 {
+		return min(o.MemoryLimit, process.ServerMemory())
+	}
+	return process.ServerMemory()
+}
+
 // needs returns shard.Usage.Needs.
 func (m *managedCopy) needs(v view) map[shard.Use]int64 {
 	needs := map[shard.Use]int64{shard.UseData: max(v.seen.Bytes, v.seen.DiskBytes)}
 	if m.opts.InMemory && v.leads() { // only the leader's needs count, and ServerMemory reads several files
-		needs[shard.UseMemory] = v.seen.promisedMemory(process.ServerMemory())
+		needs[shard.UseMemory] = v.seen.promisedMemory(m.opts.memory())
 	}
 	return needs
 }
