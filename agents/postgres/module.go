@@ -2,8 +2,9 @@ package postgres
 
 import (
 	"context"
-	_ "embed" // for the module's source
+	"embed"
 	"fmt"
+	"io/fs"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -14,7 +15,7 @@ import (
 )
 
 //go:embed module/cairn.c
-var moduleSource []byte
+var moduleFiles embed.FS
 
 // InstallModule compiles the fencing module for the PostgreSQL whose programs are in binDir, and returns the module's
 // path. It writes the module to output, or into the server's library directory if output is empty. It needs a C
@@ -39,7 +40,8 @@ func InstallModule(ctx context.Context, binDir, output string) (string, error) {
 	if err := os.WriteFile(filepath.Join(fallback, "xlocale.h"), nil, 0o644); err != nil {
 		return "", err
 	}
-	err = supervisor.CompileModule(ctx, moduleSource, output, "-I", dirs[0], "-I", dirs[1], "-idirafter", fallback)
+	sources, _ := fs.Sub(moduleFiles, "module") // the name is valid
+	err = supervisor.CompileModule(ctx, sources, output, "-I", dirs[0], "-I", dirs[1], "-idirafter", fallback)
 	if err != nil {
 		return "", fmt.Errorf("%w\nOn Debian: apt-get install gcc libkrb5-dev postgresql-server-dev-all", err)
 	}

@@ -11,6 +11,8 @@
 //   - The settings, users and certificates of the servers (settings.go), and their conflicts (conflicts.go).
 //   - Answers to the discovery commands of Sentinel, so that applications need no change (sentinel.go).
 //   - The disconnection of waiting workers before a switchover (drain.go).
+//   - The cluster protocol, with which the shards hold one dataset (slots.go, module/slots.c). topology.go renders the
+//     map, slotmap.go passes it to the servers, and seed.go to new clients. memory.go divides the machine's memory.
 //   - Backups with rclone, their restore, and the drill (backup.go).
 package valkey
 
@@ -32,9 +34,11 @@ import (
 type Agent struct {
 	*supervisor.Storage
 	*backups
+	*slotMap
 	throttle process.Throttle
 	machine  *machine
 	sentinel *sentinel
+	stopMap  context.CancelFunc                  // ends slotMap.run, for which nothing waits, because the disk may hang
 	drivers  tasks.Guarded[map[shard.ID]*driver] // of the latest server of each shard
 }
 
@@ -49,13 +53,15 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	if err != nil {
 		return nil, fmt.Errorf("sentinel: %w", err)
 	}
-	a := &Agent{machine: m}
+	a := &Agent{machine: m, slotMap: m.slotMap}
 	a.drivers.Update(func(all *map[shard.ID]*driver) { *all = map[shard.ID]*driver{} })
+	statedMemory, _ := cfg.statedMemory() // the configuration is valid
 	a.Storage, err = supervisor.OpenStorage(cfg.Config, supervisor.Options{
 		Acks:         []shard.Acks{shard.AcksAsync},
 		Guarantees:   shard.Guarantees{Fencing: shard.FencingModule, Volatile: true},
 		Capabilities: []shard.Capability{shard.Upstream, shard.Recovery},
 		InMemory:     true,
+		MemoryLimit:  statedMemory,
 		NewDriver:    a.newDriver,
 		Programs:     func() []string { return []string{m.cfg.program("valkey-server")} },
 		Connection:   a.connection,
@@ -66,7 +72,10 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 		return nil, errors.Join(err, listener.Close())
 	}
 	a.backups = newBackups(m, a.Storage, a.driverOf)
-	a.sentinel = startSentinel(listener, m, a.Routes)
+	a.sentinel = startSentinel(listener, m, a.sentinelRoutes)
+	writing, stop := context.WithCancel(context.Background())
+	a.stopMap = stop
+	go m.slotMap.run(writing, log)
 	return a, nil
 }
 
@@ -79,6 +88,7 @@ func Check(ctx context.Context, cfg Config) error {
 // Close stops the servers, each of which first saves its data. Call it after the hand-over of the primaries.
 func (a *Agent) Close(ctx context.Context) error {
 	a.sentinel.close()
+	a.stopMap()
 	stopping, cancel := context.WithTimeout(ctx, updateTimeout)
 	defer cancel()
 	_ = a.stopJobs(stopping, func(jobKey) bool { return true }) // the next agent deletes their files
@@ -103,7 +113,16 @@ func (a *Agent) driverOf(id shard.ID) (d *driver) {
 	return d
 }
 
-// connection returns the URL by which clients find a shard's primary, in the form that Lettuce and Spring accept.
+// sentinelRoutes returns the shards that a client of Sentinel may ask for. No shard of a cluster would serve it.
+func (a *Agent) sentinelRoutes() []supervisor.Route {
+	if a.machine.settings.Load().Cluster {
+		return nil
+	}
+	return a.Routes()
+}
+
+// connection returns the URL by which clients find a shard's primary, in the form that Lettuce and Spring accept. In a
+// cluster, that is a list of seeds.
 func (a *Agent) connection(c shard.Copy) string {
 	var sentinels []string
 	for _, member := range c.Members {
@@ -114,6 +133,9 @@ func (a *Agent) connection(c shard.Copy) string {
 	scheme := "redis"
 	if a.machine.settings.Load().TLS.isServed() {
 		scheme = "rediss"
+	}
+	if a.machine.settings.Load().Cluster {
+		return fmt.Sprintf("%s://%s", scheme, strings.Join(sentinels, ","))
 	}
 	name := cmp.Or(a.machine.cfg.sentinelNames(c.ID)...)
 	return fmt.Sprintf("%s-sentinel://%s#%s", scheme, strings.Join(sentinels, ","), name)

@@ -142,7 +142,7 @@ func (b *backups) backUp(
 func (b *backups) saveAndUpload(
 	ctx context.Context, r *repository.Repository, d *driver, c shard.Copy,
 ) (name string, _ error) {
-	manifest := repository.Manifest{GroupID: c.GroupID, Started: time.Now()}
+	manifest := repository.Manifest{GroupID: c.GroupID, Shards: d.record.Load().Shards, Started: time.Now()}
 	catalog, err := b.list(ctx, r, c.ID)
 	if err != nil {
 		return "", err

@@ -27,6 +27,9 @@ const deniedCommands = "-replicaof -slaveof -failover -sync -psync -replconf -cl
 	"-config -debug -module -acl|setuser -acl|deluser -acl|load -acl|save -acl|list -acl|getuser " +
 	"-cairn.do -cairn.lead -cairn.history -cairn.sethistory"
 
+// slotCommands are the commands that the module puts in the place of others in a cluster. Every user needs them.
+const slotCommands = "+cairn.moved +cairn.reply +cairn.cluster +cairn.info"
+
 // coversConfigGet matches the rules that allow or deny CONFIG GET, except +@all and -@all. The module turns that
 // command into CAIRN.CONFIG, which hides the agents' password. So each of these rules must apply to CAIRN.CONFIG too.
 var coversConfigGet = regexp.MustCompile(`(?i)^[-+](config|config\|get|@admin|@slow|@dangerous)$`)
@@ -77,6 +80,11 @@ type readBack struct{ parameters, users map[string]string }
 // merge layers a document over the parameters and the password of the agent's file.
 func merge(file map[string]string, filePassword string, doc Document) *settings {
 	s := &settings{Document: doc, parameters: defaultParameters(), password: cmp.Or(doc.AgentPassword, filePassword)}
+	var standIns []string
+	if doc.Cluster {
+		s.parameters["databases"] = "1"
+		standIns = strings.Fields(slotCommands)
+	}
 	for name, value := range file {
 		s.parameters[strings.ToLower(name)] = value
 	}
@@ -100,9 +108,9 @@ func merge(file map[string]string, filePassword string, doc Document) *settings 
 				rules = append(rules, rule[:1]+"cairn.config")
 			}
 		}
-		s.users[name] = append(rules, strings.Fields(deniedCommands)...)
+		s.users[name] = slices.Concat(rules, standIns, strings.Fields(deniedCommands))
 	}
-	s.users[peerUser] = append(passwordRules(s.password), "on", "+info", "+cairn.history")
+	s.users[peerUser] = slices.Concat(passwordRules(s.password), []string{"on", "+info", "+cairn.history"}, standIns)
 	return s
 }
 

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"unicode"
 
 	"github.com/cairndb/cairn/agents/valkey/internal/repository"
 	"github.com/cairndb/cairn/shard"
@@ -43,6 +44,10 @@ type Config struct {
 	Backup      *repository.Config `yaml:"backup"`
 	RestoreFrom *repository.Config `yaml:"restore_from"`
 
+	// Memory is the memory that all servers of this machine may use together, such as 8gb. The units are those of
+	// valkey.conf. The default, and the upper limit, is process.ServerMemory.
+	Memory string `yaml:"memory"`
+
 	// Parameters has settings of valkey.conf, by name. Those of the group's document take precedence.
 	Parameters map[string]string `yaml:"parameters"`
 }
@@ -70,6 +75,9 @@ func (c *Config) Validate() error {
 	if len(c.Directory) > maxDirectoryPath {
 		errs = append(errs, fmt.Errorf("directory: %s is too long for the Unix sockets of the servers", c.Directory))
 	}
+	if _, err := c.statedMemory(); err != nil {
+		errs = append(errs, err)
+	}
 	used := map[string]bool{c.Group: true}
 	for _, name := range c.SentinelNames {
 		if !simpleName.MatchString(name) || used[name] {
@@ -88,6 +96,21 @@ func (c *Config) Validate() error {
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// statedMemory returns Memory in bytes, or 0 if it is empty.
+func (c *Config) statedMemory() (int64, error) {
+	if c.Memory == "" {
+		return 0, nil
+	}
+	units := map[string]int64{"m": 1e6, "g": 1e9, "mb": 1 << 20, "gb": 1 << 30, "mib": 1 << 20, "gib": 1 << 30}
+	digits := strings.TrimRightFunc(c.Memory, unicode.IsLetter)
+	count, err := strconv.ParseUint(strings.TrimSpace(digits), 10, 31)
+	unit := units[strings.ToLower(c.Memory[len(digits):])]
+	if err != nil || count == 0 || unit == 0 {
+		return 0, fmt.Errorf("memory: %q is not a size such as 8gb or 1500mb", c.Memory)
+	}
+	return int64(count) * unit, nil
 }
 
 // sentinelNames returns the names under which clients can ask for a shard. The first is the preferred one.

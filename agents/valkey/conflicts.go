@@ -45,6 +45,13 @@ func (s *settings) conflicts() (found []shard.Remark) {
 		refuse("maxmemory", "%d bytes leave no room for data, because an empty server uses %d and %s is %d",
 			limit, s.emptyBytes, backlogSize, backlog)
 	}
+	if s.Cluster && p.number("databases") != 1 {
+		refuse("databases", "a cluster has only database 0: remove it")
+	}
+	if s.Cluster && p.number("maxmemory") == 0 && p.parameters["maxmemory-policy"] != "noeviction" {
+		refuse("maxmemory-policy", "a cache would fill all memory, and leave no room for the copies of a lost machine: "+
+			"also set maxmemory, which applies to each shard")
+	}
 	if p.parameters["replica-ignore-maxmemory"] == "no" {
 		refuse("replica-ignore-maxmemory", "a replica would evict keys that its primary has, "+
 			"and a switchover would lose them: remove it")
@@ -119,8 +126,8 @@ type limitWatch struct {
 	refusedAt time.Time // when count last grew; zero if the server has had room since
 }
 
-// observe is called with each state of the server. wantReplicas is the operator's min-replicas-to-write.
-func (w *refusalWatch) observe(now time.Time, i info, wantReplicas uint64) (found shard.Conditions) {
+// observe is called with each state of the server.
+func (w *refusalWatch) observe(now time.Time, i info, s *settings) (found shard.Conditions) {
 	clients := i.number("connected_clients")
 	if w.clients.hasRefused(now, i.refusedClients(), clients, i.clientLimit()) || i.isFull() {
 		c := shard.Condition{
@@ -140,15 +147,21 @@ func (w *refusalWatch) observe(now time.Time, i info, wantReplicas uint64) (foun
 	hasRefused := w.memory.hasRefused(now, i.refusedForMemory(), i.countedMemory(), limit)
 	isOver := limit > 0 && i.countedMemory() > limit && i["maxmemory_policy"] == "noeviction"
 	if i.isPrimary() && (isOver || hasRefused) {
-		found = append(found, shard.Condition{
+		c := shard.Condition{
 			Kind: "out-of-memory",
 			Text: fmt.Sprintf("the primary refuses writes, because it has reached its maxmemory of %s, "+
 				"and the policy %s evicts no key", i["maxmemory_human"], i["maxmemory_policy"]),
 			Remedy: "raise maxmemory, delete keys, or change maxmemory-policy",
 			Risk:   true,
-		})
+		}
+		if s.sharesMemory() {
+			c.Text = "the primary refuses writes, because the servers of its machine have used up their memory"
+			c.Remedy = addMemory
+		}
+		found = append(found, c)
 	}
 
+	wantReplicas := s.normal.number("min-replicas-to-write")
 	_, isDemanded := i["min_slaves_good_slaves"]
 	if good := i.number("min_slaves_good_slaves"); !i.isPrimary() || !isDemanded || good >= wantReplicas {
 		w.shortAt = time.Time{}

@@ -63,7 +63,7 @@ func TestRefusedWritesAreReportedUntilThereIsRoom(t *testing.T) {
 	} {
 		i := parseInfo(fmt.Sprintf("role:master\nmaxmemory:100\nmaxmemory_policy:volatile-lru\nused_memory:%d\n"+
 			"errorstat_OOM:count=%d", step.used, step.errors))
-		if got := w.observe(start.Add(step.after), i, 0 /* wantReplicas */); len(got) > 0 != step.isReported {
+		if got := w.observe(start.Add(step.after), i, &settings{}); len(got) > 0 != step.isReported {
 			t.Errorf("%+v: got %v", step, got)
 		}
 	}

@@ -18,6 +18,8 @@ import (
 // The author of a document administers the Cairn cluster, but need not have an account on the machines. So a document
 // must not be able to run a program, or to name a file.
 type Document struct {
+	Cluster bool `json:"cluster,omitempty" jsonschema:"Divides the keys among the shards, for cluster clients."`
+
 	Parameters map[string]any  `json:"parameters,omitempty" jsonschema:"Settings of valkey.conf, by name."`
 	Users      map[string]User `json:"users,omitempty" jsonschema:"The users of applications, by name."`
 	TLS        TLSMode         `json:"tls,omitempty" jsonschema:"With on, Cairn issues and renews the certificates."`
@@ -137,6 +139,7 @@ func (d *Document) decodeKey(key string, value json.RawMessage) error {
 		into any
 		want string
 	}{
+		"cluster":        {&d.Cluster, "true or false"},
 		"parameters":     {&d.Parameters, "names with values"},
 		"users":          {&d.Users, "names with the keys password, previous_password, no_password and rules"},
 		"tls":            {&d.TLS, "on, or one of its steps: off, prepare, serve"},
@@ -145,7 +148,7 @@ func (d *Document) decodeKey(key string, value json.RawMessage) error {
 		"diverged":       {&d.Diverged, "keep or discard"},
 	}[key]
 	if !ok {
-		return errors.New("unknown key (valid keys: parameters, users, tls, names, agent_password, diverged)")
+		return errors.New("unknown key (valid keys: cluster, parameters, users, tls, names, agent_password, diverged)")
 	}
 	decoder := json.NewDecoder(bytes.NewReader(value))
 	decoder.DisallowUnknownFields()

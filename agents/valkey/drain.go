@@ -16,6 +16,9 @@ import (
 // A worker of RQ survives a closed connection while it waits for a job, and connects again after a second. It exits if
 // that happens while it starts or finishes a job. So the agent disconnects each worker while it waits, shortly before
 // the demotion would do so at a random moment. The primary serves all other clients meanwhile.
+//
+// In a cluster, the agent instead announces the switchover to the module. That keeps the connections which it can
+// redirect, and closes only those that wait for a reply which a replica cannot give.
 
 // drainedCommands are the blocking reads of RQ. The workers of other frameworks survive the demotion in any state.
 var drainedCommands = []string{"blmove", "blpop"}
@@ -24,6 +27,10 @@ var drainedCommands = []string{"blmove", "blpop"}
 func (d *driver) Drain(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, drainTimeout)
 	defer cancel()
+	if _, isCluster := d.slots(); isCluster { // RQ has no cluster client
+		_, err := d.local.do(ctx, "CAIRN.YIELD")
+		return err
+	}
 	i, err := d.local.info(ctx, "commandstats", "clients")
 	wasUsed := func(command string) bool { return i["cmdstat_"+command] != "" } // a call counts only when it ends
 	if i.number("blocked_clients") == 0 && !slices.ContainsFunc(drainedCommands, wasUsed) {

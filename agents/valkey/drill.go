@@ -17,7 +17,7 @@ import (
 )
 
 // drillKey is the scratch area of a drill: a set in database 0, with the members "drill-ID-ROW". Row 0 shows that the
-// set has existed since the drill's first step.
+// set has existed since the drill's first step. In a cluster, the key ends with a hash tag of its shard.
 const (
 	drillKey    = "cairn:drill"
 	drillPrefix = "drill-"
@@ -55,44 +55,50 @@ func (b *backups) Drill(ctx context.Context, call shard.DrillCall) (shard.DrillA
 	client := connectLocally(d.local.address, d.password)
 	client.throughModule = false
 	defer client.close()
-	return useScratchArea(ctx, client, call)
+	scratchKey := drillKey
+	if slots, isCluster := d.slots(); isCluster {
+		scratchKey = slots.tagged(drillKey)
+	}
+	return useScratchArea(ctx, client, scratchKey, call)
 }
 
 // useScratchArea takes one of the steps from shard.DrillBegin to shard.DrillEnd.
-func useScratchArea(ctx context.Context, c *connection, call shard.DrillCall) (answer shard.DrillAnswer, _ error) {
+func useScratchArea(
+	ctx context.Context, c *connection, key string, call shard.DrillCall,
+) (answer shard.DrillAnswer, _ error) {
 	prefix := fmt.Sprint(drillPrefix, call.ID, "-")
 	if call.Step == shard.DrillWrite {
-		_, err := c.do(ctx, "SADD", drillKey, fmt.Sprint(prefix, call.Row))
+		_, err := c.do(ctx, "SADD", key, fmt.Sprint(prefix, call.Row))
 		return answer, err
 	}
-	sample, err := redis.Strings(c.do(ctx, "SRANDMEMBER", drillKey, drillSample))
+	sample, err := redis.Strings(c.do(ctx, "SRANDMEMBER", key, drillSample))
 	isForeign := func(member string) bool { return !strings.HasPrefix(member, drillPrefix) }
 	if hasCode(err, "WRONGTYPE") || slices.ContainsFunc(sample, isForeign) {
-		answer.Refusal = "an application uses the key " + drillKey
+		answer.Refusal = "an application uses the key " + key
 		return answer, nil
 	} else if err != nil {
 		return answer, err
 	}
 	if call.Step == shard.DrillRead {
 		answer.Target = shard.NoLog
-		answer.Rows, err = readRows(ctx, c, prefix)
+		answer.Rows, err = readRows(ctx, c, key, prefix)
 		return answer, err
 	}
-	if _, err := c.do(ctx, "UNLINK", drillKey); err != nil || call.Step == shard.DrillEnd {
+	if _, err := c.do(ctx, "UNLINK", key); err != nil || call.Step == shard.DrillEnd {
 		return answer, err
 	}
-	_, err = c.do(ctx, "SADD", drillKey, prefix+"0")
+	_, err = c.do(ctx, "SADD", key, prefix+"0")
 	return answer, err
 }
 
 // readRows returns the rows of the drill whose members have a prefix.
-func readRows(ctx context.Context, c *connection, prefix string) (rows []uint64, _ error) {
-	members, err := redis.Strings(c.do(ctx, "SMEMBERS", drillKey))
+func readRows(ctx context.Context, c *connection, key, prefix string) (rows []uint64, _ error) {
+	members, err := redis.Strings(c.do(ctx, "SMEMBERS", key))
 	if err != nil {
 		return nil, err
 	}
 	if !slices.Contains(members, prefix+"0") {
-		return nil, fmt.Errorf("the key %s was deleted or evicted during the drill", drillKey)
+		return nil, fmt.Errorf("the key %s was deleted or evicted during the drill", key)
 	}
 	for _, member := range members {
 		if row, err := strconv.ParseUint(strings.TrimPrefix(member, prefix), 10, 64); err == nil && row > 0 {

@@ -77,6 +77,8 @@ type record struct {
 	// Continues names the newest backup of a repository that a restore has taken over. While no other backup follows
 	// that one, this copy may write to the repository, although it still belongs to another group.
 	Continues string `json:"continues,omitempty"`
+	// Shards is the number of shards among which the slots are divided, or 0 without the setting cluster.
+	Shards int `json:"shards,omitempty"`
 }
 
 // announcement is what a leader stores in its module, for the agents of its followers.
@@ -86,6 +88,7 @@ type announcement struct {
 	// Repository is the content of the leader's repositoryFile. Only a leader lists backups, but each successor must
 	// know that there are some.
 	Repository string `json:"repository,omitempty"`
+	Shards     int    `json:"shards,omitempty"` // see record.Shards
 }
 
 func newDriver(m *machine, s supervisor.Server) (*driver, error) {
@@ -154,7 +157,7 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 	if i["loading"] != "0" {
 		return supervisor.Observation{}, i.loadingError()
 	}
-	if err := d.lowerGuardIfDue(ctx, i); err != nil {
+	if err := errors.Join(d.lowerGuardIfDue(ctx, i), d.shareMemory(ctx, i)); err != nil {
 		return supervisor.Observation{}, err
 	}
 	position, known := d.record.Load().History.positionOf(i)
@@ -168,11 +171,14 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		Acked:        i.acked(),
 		Bytes:        int64(i.number("used_memory_dataset")),
 		DiskBytes:    int64(i.number("aof_current_size")),
-		MemoryBytes:  i.promisedMemory(),
+		MemoryBytes:  i.promisedMemory(d.machine.settings.Load()),
 		NeedsRestart: d.needsRestart.Load(),
 		Requests:     d.load.update(i),
 		Traffic:      i.traffic(),
 		Fields:       i.fields(),
+	}
+	if slots, isCluster := d.slots(); isCluster {
+		o.Owns = "slots " + slots.String()
 	}
 	o.Progress = i.progress()
 	o.Sending = i.sending(d.machine.settings.Load())
@@ -189,7 +195,7 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		o.Conditions = append(o.Conditions, a.conditions(d.server.LogFile)...)
 	})
 	o.Conditions = append(o.Conditions,
-		d.refusals.observe(time.Now(), i, d.machine.settings.Load().normal.number("min-replicas-to-write"))...)
+		d.refusals.observe(time.Now(), i, d.machine.settings.Load())...)
 	if err := d.trackJournal(ctx, i); err != nil {
 		o.Conditions = o.Conditions.With("journal", shard.Notice,
 			"cannot record the state of the append-only file: "+err.Error()+": check the disk, and the permissions")
@@ -259,6 +265,9 @@ func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) erro
 	if err := errors.Join(d.awaitDurable(ctx), d.setReplicationUser(ctx, replicationUser(c))); err != nil {
 		return err
 	}
+	if err := d.leadSlots(ctx, c); err != nil {
+		return err
+	}
 	before, err := d.restoreBacklog(ctx)
 	if err != nil {
 		return err
@@ -273,7 +282,8 @@ func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) erro
 	}
 	ancestry := append(d.record.Load().History.ancestry(at), own)
 	d.guard.Update(func(g *writeGuard) { g.epoch = c.Epoch })
-	return d.announce(ctx, &announcement{GroupID: c.GroupID, History: ancestry})
+	d.machine.slotMap.learn(c)
+	return d.announce(ctx, &announcement{GroupID: c.GroupID, History: ancestry, Shards: d.record.Load().Shards})
 }
 
 // announce stores an announcement in the module, with the present repository. If a is nil, it updates the stored one.

@@ -106,10 +106,15 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 		return position, err
 	}
 	if b, _ := d.record.Load().History.withID(leader["master_replid"]); b.Epoch != c.Epoch || f.source != want {
-		theirs, err := f.readHistory(asking, c, leader)
+		announced, err := f.readLeader(asking, c, leader)
 		if err != nil {
 			return shard.Position{}, fmt.Errorf("ask %s: %w", address, err)
 		}
+		if err := d.useSlots(asking, c, announced.Shards); err != nil {
+			return shard.Position{}, err
+		}
+		d.machine.slotMap.learn(c)
+		theirs := announced.History
 		// Without a position, the data may go beyond at. That matters only if its leader has been replaced.
 		if !theirs.includes(at) || f.unplaced && at.Epoch != c.Epoch {
 			if err := d.setAside(ctx, at); err != nil {
@@ -167,6 +172,9 @@ func (d *driver) adoptID(ctx context.Context, at shard.Position, leader info, th
 // followUpstream is Follow for a foreign primary. Valkey's log has no record of a shutdown. Instead, an operator
 // retires the primary in the way of Detach, after which its offset is final.
 func (d *driver) followUpstream(ctx context.Context, c shard.Copy, at shard.Position) (shard.Position, error) {
+	if d.machine.settings.Load().Cluster {
+		return shard.Position{}, tasks.AsRefusal(errClusterCannotFollow)
+	}
 	f, l := &d.follower, d.machine.upstream
 	f.upstream = cmp.Or(f.upstream, upstreamRunning)
 	asking, cancel := context.WithTimeout(ctx, peerTimeout)
@@ -383,15 +391,15 @@ func (f *follower) expectsTLS(ctx context.Context, mode TLSMode) (bool, error) {
 	return f.leader.reconnect(ctx) // an open connection outlasts a change of the leader's mode
 }
 
-// readHistory returns the branches of the leader, whose state is i. It fails unless that server leads at c.Epoch.
-func (f *follower) readHistory(ctx context.Context, c shard.Copy, i info) (history, error) {
+// readLeader returns the announcement of the leader, whose state is i. It fails unless that server leads at c.Epoch.
+func (f *follower) readLeader(ctx context.Context, c shard.Copy, i info) (*announcement, error) {
 	a, err := readAnnouncement(ctx, f.leader)
 	if err != nil {
 		return nil, err
 	}
 	if a.GroupID == c.GroupID && len(a.History) > 0 {
 		if last := a.History[len(a.History)-1]; last.Epoch == c.Epoch && last.ID == i["master_replid"] {
-			return a.History, nil
+			return a, nil
 		}
 	}
 	return nil, fmt.Errorf("it does not lead at epoch %d", c.Epoch)

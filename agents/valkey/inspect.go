@@ -37,7 +37,7 @@ func (d *driver) Inspect(ctx context.Context) (shard.Conditions, error) {
 	}
 	found := slices.Concat(names, compareUsers(users, d.usersOf(want), own.isPrimary()), d.checkLogin(ctx))
 	if leader := d.follower.leaderSeen.Load(); leader != nil && !own.isPrimary() {
-		found = slices.Concat(found, compareModules(own, leader), compareMemory(own, leader))
+		found = slices.Concat(found, compareModules(own, leader), compareMemory(own, leader, want))
 	}
 	if want != d.machine.settings.Load() || certificate != d.machine.certificate.Load() {
 		return nil, errSettingsChange
@@ -135,10 +135,18 @@ func compareModules(own, leader info) shard.Conditions {
 
 // compareMemory finds a maxmemory that the data exceeds. A replica ignores that limit, but as the primary it would
 // evict keys or refuse writes. That counts only if the present primary has more room.
-func compareMemory(own, leader info) shard.Conditions {
+func compareMemory(own, leader info, s *settings) shard.Conditions {
 	limit, leaderLimit := own.number("maxmemory"), leader.number("maxmemory")
 	if limit == 0 || own.countedMemory() <= limit || leaderLimit != 0 && leaderLimit <= limit {
 		return nil
+	}
+	if s.sharesMemory() {
+		return shard.Conditions{{
+			Kind:   "maxmemory",
+			Text:   "as the primary, the server would refuse writes, because its machine has used up its memory",
+			Remedy: addMemory,
+			Effect: shard.Degraded,
+		}}
 	}
 	const format = "as the primary, the server would evict keys or refuse writes: it uses %s, and maxmemory is %s"
 	return shard.Conditions{{

@@ -18,7 +18,8 @@ func TestOnlyLowerMaxmemoryThanPrimarysCounts(t *testing.T) {
 		isFound     bool
 	}{{0, 0, false}, {50, 0, true}, {50, 200, true}, {50, 50, false}, {95, 200, false}} {
 		own := parseInfo(fmt.Sprint("used_memory:100\nmem_not_counted_for_evict:10\nmaxmemory:", c.own))
-		if got := compareMemory(own, info{"maxmemory": fmt.Sprint(c.leader)}); len(got) > 0 != c.isFound {
+		leader := info{"maxmemory": fmt.Sprint(c.leader)}
+		if got := compareMemory(own, leader, &settings{}); len(got) > 0 != c.isFound {
 			t.Errorf("maxmemory %d, and %d on the primary: got %v", c.own, c.leader, got)
 		}
 	}

@@ -6,6 +6,8 @@ import "time"
 const (
 	// minMajorVersion is the oldest Valkey with which the module was tested.
 	minMajorVersion = 9
+	// minClusterMinorVersion makes that 9.1 for a cluster. Only then can a module tell which client is the primary.
+	minClusterMinorVersion = 1
 	// minModuleVersion is MODULE_VERSION in module/cairn.c. An older module lacks CAIRN.GUARD and CAIRN.CONFIG.
 	minModuleVersion = 2
 	// maxDirectoryPath leaves room for the socket of a trial server within the 107 bytes that Linux allows.
@@ -73,6 +75,26 @@ const (
 	roomDivisor   = 10
 	// replicasReturnWithin is how long a primary may lack replicas unreported, as it does after each promotion.
 	replicasReturnWithin = 3 * time.Second
+)
+
+// Limits of a group with the setting cluster.
+const (
+	// maxShards is MAX_SHARDS in module/map.h. Each copy is a process, and each client connects to every primary.
+	maxShards = 256
+	// mapLife is how long a map counts as recent without news from the node, which sends some every second.
+	mapLife = 4 * time.Second
+	// routesTimeout is how long the first leader of a shard waits for the number of shards. The node looks for a new
+	// group twice a second.
+	routesTimeout = 5 * time.Second
+	// scanCount is the number of keys for which one SCAN keeps a server busy, about a millisecond.
+	scanCount = 1000
+	// maxClusterBacklogBytes replaces maxBacklogBytes, because a machine has dozens of servers, each with a part of the
+	// writes. It is Valkey's own default.
+	maxClusterBacklogBytes = 10 << 20
+	// A shared maxmemory is updated when it is off by 1/limitToleranceDivisor of the machine's free memory, and by more
+	// than minLimitTolerance, which covers the changing buffers of an idle server.
+	limitToleranceDivisor = 8
+	minLimitTolerance     = 1 << 20
 )
 
 // Limits of backups, restores and drills.

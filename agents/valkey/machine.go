@@ -29,6 +29,9 @@ type machine struct {
 	filePassword string // from cfg.PasswordFile
 	upstream     login  // to a foreign primary
 	hosts        *hosts.Resolver
+	memory       int64 // the bytes that all servers may use together
+	budget       memoryBudget
+	slotMap      *slotMap
 
 	changing    sync.Mutex // held while settings or certificate are replaced; guards cfg.Parameters
 	settings    atomic.Pointer[settings]
@@ -47,6 +50,11 @@ type certificate struct {
 // settings and the module.
 func inspectMachine(ctx context.Context, cfg Config) (_ *machine, err error) {
 	m := &machine{cfg: cfg, upstream: login{user: cfg.UpstreamUser}, hosts: hosts.Open(cfg.HostsDir())}
+	m.memory = process.ServerMemory()
+	if stated, _ := cfg.statedMemory(); stated > 0 { // the configuration is valid
+		m.memory = min(m.memory, stated)
+	}
+	m.slotMap = newSlotMap(filepath.Join(cfg.Directory, "slots.map"))
 	if _, err := exec.LookPath(cfg.program("valkey-server")); err != nil {
 		return nil, fmt.Errorf("%w: install Valkey %d or later, or set bin_dir", err, minMajorVersion)
 	}
@@ -78,8 +86,13 @@ func inspectMachine(ctx context.Context, cfg Config) (_ *machine, err error) {
 		return nil, fmt.Errorf("%s: %w", m.documentFile(), err)
 	}
 	s, err := m.resolve(ctx, cfg.Parameters, doc)
-	m.settings.Store(s)
+	m.setSettings(s)
 	return m, err
+}
+
+func (m *machine) setSettings(s *settings) {
+	m.settings.Store(s)
+	m.slotMap.configure(s)
 }
 
 // resolve merges settings, and lets a trial server check them and spell them out.
@@ -95,7 +108,11 @@ func (s *settings) complete(ctx context.Context, trial *connection) (err error) 
 		return err
 	}
 	if _, isSet := s.parameters[backlogSize]; !isSet {
-		s.parameters[backlogSize] = strconv.FormatUint(s.normal.defaultBacklog(), 10)
+		size := s.normal.defaultBacklog()
+		if s.Cluster {
+			size = min(size, maxClusterBacklogBytes)
+		}
+		s.parameters[backlogSize] = strconv.FormatUint(size, 10)
 		s.normal.parameters[backlogSize] = s.parameters[backlogSize]
 	}
 	memory, err := trial.info(ctx, "memory")
@@ -153,14 +170,27 @@ func (m *machine) runTrial(ctx context.Context, s *settings, t trial, f func(*co
 	if err != nil {
 		return err
 	}
-	major, _, _ := strings.Cut(about["valkey_version"], ".")
-	if n, _ := strconv.Atoi(major); n < minMajorVersion {
-		return fmt.Errorf("found Valkey %s, but need version %d or later", about["valkey_version"], minMajorVersion)
-	}
-	if parsePairs(about[modulePrefix+"cairn"]).number("ver") < minModuleVersion {
-		return fmt.Errorf("module: %s is older than this agent: run cairn-valkey install-module", m.cfg.Module)
+	if err := m.checkVersions(about, s); err != nil {
+		return err
 	}
 	return f(c)
+}
+
+// checkVersions returns an error if a server or its module is too old for some settings.
+func (m *machine) checkVersions(about info, s *settings) error {
+	var major, minor int
+	version := about["valkey_version"]
+	_, _ = fmt.Sscanf(version, "%d.%d", &major, &minor) // an unknown version counts as too old
+	switch {
+	case major < minMajorVersion:
+		return fmt.Errorf("found Valkey %s, but need version %d or later", version, minMajorVersion)
+	case s.Cluster && major == minMajorVersion && minor < minClusterMinorVersion:
+		return fmt.Errorf("found Valkey %s, but the setting cluster needs version %d.%d or later",
+			version, minMajorVersion, minClusterMinorVersion)
+	case parsePairs(about[modulePrefix+"cairn"]).number("ver") < minModuleVersion:
+		return fmt.Errorf("module: %s is older than this agent: run cairn-valkey install-module", m.cfg.Module)
+	}
+	return nil
 }
 
 // explainRefusal returns the end of a trial server's log, where Valkey quotes a bad line and says what is wrong.

@@ -1,9 +1,19 @@
 package valkey
 
+import (
+	"context"
+
+	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
+)
+
 // promisedMemory returns the memory that the server may come to use. A snapshot, a rewrite of the append-only file and
 // each new replica need a fork, during which the kernel copies the pages that clients change.
-func (i info) promisedMemory() int64 {
-	bytes := int64(max(i.number("maxmemory"), i.number("used_memory")))
+func (i info) promisedMemory(s *settings) int64 {
+	bytes := int64(i.number("used_memory"))
+	if !s.sharesMemory() {
+		bytes = max(bytes, int64(i.number("maxmemory")))
+	}
 	return bytes + bytes/forkDivisor
 }
 
@@ -14,3 +24,65 @@ func (i info) countedMemory() uint64 {
 
 // refusedForMemory returns the number of commands that have failed with OOM, from the section errorstats.
 func (i info) refusedForMemory() uint64 { return parsePairs(i["errorstat_OOM"]).number("count") }
+
+const addMemory = "add a machine, delete keys, or raise memory in the agent's file and restart the agent"
+
+// memoryBudget divides the memory of a machine among the servers of a cluster that has no maxmemory. It is safe for
+// concurrent use.
+//
+// Fixed shares would not do, because the number of a machine's copies changes, and their sizes differ. So each server
+// may take all the room that is left, and its maxmemory falls as the others grow. Together they can exceed the budget
+// by what clients write between two observations, which comes out of the room for the forks.
+type memoryBudget struct {
+	used tasks.Guarded[map[shard.ID]uint64] // info.countedMemory of each server
+}
+
+// limit records the memory that a server uses, and returns its maxmemory. capacity is that of the machine's pool. The
+// result is present unless that is off by a share of the room, so an idle server gets no commands.
+func (b *memoryBudget) limit(id shard.ID, used, present uint64, capacity int64) uint64 {
+	room := capacity / (forkDivisor + 1) * forkDivisor
+	b.used.Update(func(all *map[shard.ID]uint64) {
+		if *all == nil {
+			*all = map[shard.ID]uint64{}
+		}
+		(*all)[id] = used
+		for _, bytes := range *all {
+			room -= int64(bytes)
+		}
+	})
+	wanted := max(1, int64(used)+room) // 0 would remove the limit
+	tolerance := max(room/limitToleranceDivisor, minLimitTolerance)
+	if off := wanted - int64(present); present != 0 && -tolerance <= off && off <= tolerance {
+		return present
+	}
+	return uint64(wanted)
+}
+
+// forget is called when a copy is dropped.
+func (b *memoryBudget) forget(id shard.ID) {
+	b.used.Update(func(all *map[shard.ID]uint64) { delete(*all, id) })
+}
+
+// sharesMemory reports whether the servers get their maxmemory from a memoryBudget.
+func (s *settings) sharesMemory() bool {
+	_, isSet := s.parameters["maxmemory"]
+	return s.Cluster && !isSet
+}
+
+// shareMemory updates the maxmemory of a server whose state is i, if the settings leave that to the agent.
+func (d *driver) shareMemory(ctx context.Context, i info) error {
+	if !d.machine.settings.Load().sharesMemory() {
+		return nil
+	}
+	present := i.number("maxmemory")
+	wanted := d.machine.budget.limit(d.server.Shard, i.countedMemory(), present, d.machine.memory)
+	if wanted == present || !d.updating.TryAcquire(1) { // the next observation tries again
+		return nil
+	}
+	defer d.updating.Release(1)
+	if !d.machine.settings.Load().sharesMemory() { // the operator's value may be in force already
+		return nil
+	}
+	_, err := d.local.do(ctx, "CONFIG", "SET", "maxmemory", wanted)
+	return err
+}

@@ -2,7 +2,8 @@ package valkey
 
 import (
 	"context"
-	_ "embed" // for the module's source
+	"embed"
+	"io/fs"
 	"os"
 	"path/filepath"
 
@@ -10,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
-//go:embed module/cairn.c
-var moduleSource []byte
+//go:embed module
+var moduleFiles embed.FS
 
 // findModule returns the module that belongs to this program, or else DefaultModule. A package keeps the module of each
 // version beside its programs, and an archive has it below the same prefix.
@@ -32,5 +33,6 @@ func InstallModule(ctx context.Context, output string) error {
 	if err := os.MkdirAll(filepath.Dir(output), 0o755); err != nil {
 		return err
 	}
-	return supervisor.CompileModule(ctx, moduleSource, output)
+	sources, _ := fs.Sub(moduleFiles, "module") // the name is valid
+	return supervisor.CompileModule(ctx, sources, output, "-fvisibility=hidden")
 }

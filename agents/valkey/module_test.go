@@ -44,7 +44,10 @@ const (
 	leasePatience = 3 + 1<<17
 )
 
-func startServer(t *testing.T, args ...string) *server {
+func startServer(t *testing.T, args ...string) *server { return startWrappedServer(t, nil /* wrapper */, args...) }
+
+// startWrappedServer starts a server with a command such as valgrind before it.
+func startWrappedServer(t *testing.T, wrapper []string, args ...string) *server {
 	s := &server{T: t, dir: t.TempDir(), address: freeport.Address(t)}
 	file, err := os.Create(filepath.Join(s.dir, "lease"))
 	s.must(nil, err)
@@ -57,12 +60,14 @@ func startServer(t *testing.T, args ...string) *server {
 
 	host, port, _ := strings.Cut(s.address, ":")
 	launcher := process.Launcher{LogFile: filepath.Join(s.dir, "log")}
-	s.process, err = launcher.Start(t.Context(), exec.Command(filepath.Join(binDir, "valkey-server"), append([]string{
+	args = slices.Concat(wrapper, []string{
+		filepath.Join(binDir, "valkey-server"),
 		"--bind", host, "--port", port, "--dir", s.dir, "--save", "", "--enable-debug-command", "yes",
 		"--replicaof", "127.0.0.1", "0", "--replica-serve-stale-data", "no", "--repl-diskless-sync-delay", "0",
 		"--user", "cairn", "on", "nopass", "~*", "&*", "+@all", "--primaryuser", "cairn", "--primaryauth", "any",
 		"--loadmodule", filepath.Join(tools, "cairn-valkey.so"), file.Name(), "0",
-	}, args...)...))
+	}, args)
+	s.process, err = launcher.Start(t.Context(), exec.Command(args[0], args[1:]...))
 	s.must(nil, err)
 	t.Cleanup(func() {
 		if err := s.process.Err(); err != nil {
@@ -227,10 +232,8 @@ func TestAgentRefusesOlderModule(t *testing.T) {
 	if err := valkey.Check(t.Context(), cfg); err != nil {
 		t.Fatal("the present module:", err)
 	}
-	source, err := os.ReadFile("module/cairn.c")
-	older := strings.Replace(string(source), "MODULE_VERSION = 2", "MODULE_VERSION = 1", 1)
 	cfg.Module = filepath.Join(cfg.Directory, "older.so")
-	if err := errors.Join(err, supervisor.CompileModule(t.Context(), []byte(older), cfg.Module)); err != nil {
+	if err := supervisor.CompileModule(t.Context(), os.DirFS("module"), cfg.Module, "-DMODULE_VERSION=1"); err != nil {
 		t.Fatal(err)
 	}
 	if err := valkey.Check(t.Context(), cfg); !strings.Contains(fmt.Sprint(err), "install-module") {

@@ -16,7 +16,6 @@ import (
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor/datadir"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
-	"github.com/cairndb/cairn/shard/supervisor/process"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
@@ -89,7 +88,12 @@ func (a *Agent) Drop(ctx context.Context, id shard.ID) error {
 	if err := a.stopJobs(ctx, ofShard(id)); err != nil {
 		return err
 	}
-	return a.Storage.Drop(ctx, id)
+	if err := a.Storage.Drop(ctx, id); err != nil {
+		return err
+	}
+	a.machine.slotMap.forget(id)
+	a.machine.budget.forget(id)
+	return nil
 }
 
 // stopBuilding ends those steps of a replacement that use its staging directory.
@@ -154,7 +158,8 @@ func (s *restoreStep) check(ctx context.Context) (p shard.Progress, _ error) {
 	} else if larger != nil {
 		p.Notes = append(p.Notes, fmt.Sprintf("Backup %s has far more keys.", larger))
 	}
-	err = errors.Join(s.backups.storage.CheckSwitch(s.Shard), s.checkRoom(ctx, backup.Bytes), s.checkMemory(backup))
+	err = errors.Join(s.backups.storage.CheckSwitch(s.Shard), s.checkRoom(ctx, backup.Bytes), s.checkMemory(backup),
+		s.checkShards(backup))
 	if err != nil {
 		return p, err
 	}
@@ -189,6 +194,7 @@ func (s *restoreStep) prepare(ctx context.Context) (p shard.Progress, _ error) {
 	text, err := json.Marshal(record{
 		History:   history{{ID: found.replicationID, Epoch: restoredEpoch, Start: found.offset, After: at}},
 		Continues: s.plan().Continues,
+		Shards:    backup.Shards,
 	})
 	if err != nil {
 		return p, err
@@ -255,13 +261,32 @@ func (s *restoreStep) checkRoom(ctx context.Context, bytes int64) error {
 	return errors.Join(err, checkFreeSpace(filepath.Dir(s.staging), bytes))
 }
 
+// checkShards returns an error unless the keys of a backup belong to this shard.
+func (s *restoreStep) checkShards(backup repository.Backup) error {
+	d := s.backups.driverOf(s.Shard)
+	if d == nil {
+		return errors.New("the server has not started")
+	}
+	describe := func(shards int) string {
+		if shards == 0 {
+			return "a group without the setting cluster"
+		}
+		return fmt.Sprintf("a cluster with %d shards", shards)
+	}
+	if own := d.record.Load().Shards; own != backup.Shards {
+		return fmt.Errorf("backup %s belongs to %s, but this is %s: restore it into a group of the same kind",
+			backup.Name, describe(backup.Shards), describe(own))
+	}
+	return nil
+}
+
 // checkMemory returns an error if the restored server would run out of memory, or would evict keys at once.
 func (s *restoreStep) checkMemory(backup repository.Backup) error {
 	limit, _ := strconv.ParseInt(s.backups.machine.settings.Load().normal.parameters["maxmemory"], 10, 64)
 	needs := fmt.Sprintf("backup %s needs %d MiB of memory", backup.Name, backup.MemoryBytes>>20)
 	switch {
-	case backup.MemoryBytes > process.ServerMemory():
-		return fmt.Errorf("%s, but the machine has %d MiB for servers", needs, process.ServerMemory()>>20)
+	case backup.MemoryBytes > s.backups.machine.memory:
+		return fmt.Errorf("%s, but the machine has %d MiB for servers", needs, s.backups.machine.memory>>20)
 	case limit > 0 && backup.MemoryBytes > limit+limit/memoryToleranceDivisor:
 		return fmt.Errorf("%s, but maxmemory is %d MiB: raise it", needs, limit>>20)
 	}
@@ -290,7 +315,7 @@ func (b *backups) fetchAndVerify(
 		return found, "", err
 	}
 	needed := backup.MemoryBytes + backup.MemoryBytes/forkDivisor
-	if spare := spareMemory(b.usedMemory(ctx)); spare < needed {
+	if spare := b.machine.spareMemory(b.usedMemory(ctx)); spare < needed {
 		notLoaded = fmt.Sprintf("a second server needs %d MiB of memory, and %d MiB are free",
 			needed>>20, max(spare, 0)>>20)
 		return found, notLoaded, b.machine.checkRequirements(ctx, backup.Manifest)

@@ -15,11 +15,16 @@ import (
 	"time"
 )
 
+// protocolVersion is the version of Redis whose protocol the port speaks. Valkey reports the same.
+const protocolVersion = "7.2.4"
+
 // session is the connection of a client to the sentinel.
 type session struct {
 	conn net.Conn
 	// output has the encoded replies. A client that lets it fill up is disconnected, so nothing waits for a client.
 	output chan []byte
+	// isSeed reports whether the group speaks the cluster protocol (see seed.go). A new agent learns that late.
+	isSeed func() bool
 
 	mu            sync.Mutex
 	version       int // of the protocol
@@ -61,6 +66,7 @@ func (s *sentinel) serve(ctx context.Context, raw net.Conn) {
 		reader = bufio.NewReader(conn)
 	}
 	c := &session{conn: raw, output: make(chan []byte, maxPendingReplies), version: 2}
+	c.isSeed = func() bool { return s.machine.settings.Load().Cluster }
 	var writer sync.WaitGroup
 	writer.Go(func() {
 		for reply := range c.output {
@@ -87,6 +93,8 @@ func (s *sentinel) serve(ctx context.Context, raw net.Conn) {
 			return
 		case strings.EqualFold(command[0], "sentinel"):
 			c.send(s.answer(ctx, command[1:]))
+		case strings.EqualFold(command[0], "cluster") && c.isSeed():
+			c.send(s.machine.slotMap.answerCluster(command[1:]))
 		default:
 			c.handle(strings.ToLower(command[0]), command[1:])
 		}
@@ -110,7 +118,7 @@ func (c *session) handle(command string, args []string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch command {
-	case "auth", "client", "select":
+	case "auth", "client", "select", "readonly", "readwrite":
 		c.sendLocked(status("OK"))
 	case "hello":
 		c.hello(args)
@@ -123,7 +131,11 @@ func (c *session) handle(command string, args []string) {
 			c.sendLocked(status("PONG"))
 		}
 	case "info":
-		c.sendLocked("# Server\r\nserver_name:cairn-valkey\r\nserver_mode:sentinel\r\nredis_mode:sentinel\r\n")
+		if c.isSeed() {
+			c.sendLocked(seedInfo)
+		} else {
+			c.sendLocked("# Server\r\nserver_name:cairn-valkey\r\nserver_mode:sentinel\r\nredis_mode:sentinel\r\n")
+		}
 	case "role":
 		c.sendLocked([]any{"sentinel", []any{}})
 	case "subscribe", "psubscribe":
@@ -146,8 +158,11 @@ func (c *session) hello(args []string) {
 		c.sendLocked(errors.New("NOPROTO unsupported protocol version"))
 		return
 	}
-	// Valkey too reports the version of Redis whose protocol it speaks.
-	c.sendLocked(mapping{"server", "redis", "version", "7.2.4", "proto", c.version, "id", 1, "mode", "sentinel",
+	mode := "sentinel"
+	if c.isSeed() {
+		mode = "cluster"
+	}
+	c.sendLocked(mapping{"server", "redis", "version", protocolVersion, "proto", c.version, "id", 1, "mode", mode,
 		"modules", []any{}})
 }
 

@@ -33,7 +33,7 @@ func (a *Agent) Reload(ctx context.Context, parameters map[string]string) error 
 		return err
 	}
 	m.cfg.Parameters = parameters
-	m.settings.Store(s)
+	m.setSettings(s)
 	return a.updateServers(ctx)
 }
 
@@ -44,6 +44,9 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 	}
 	doc, problems := parseDocument(c.Settings)
 	if err := errorOf(problems); err != nil {
+		return err
+	}
+	if err := a.checkMode(doc); err != nil {
 		return err
 	}
 	m := a.machine
@@ -69,7 +72,7 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 		if _, err := disk.WriteFile(m.documentFile(), string(c.Settings)); err != nil {
 			return err
 		}
-		m.settings.Store(s)
+		m.setSettings(s)
 	}
 	if err := a.updateServers(ctx); err != nil {
 		return errors.Join(shard.ErrBusy, err)
@@ -139,7 +142,13 @@ func (a *Agent) Review(ctx context.Context, p shard.Proposal) (r shard.Review, _
 	if after.password == "" {
 		problem(errNoPassword.Error(), "settings")
 	}
-	r.Uniform = []shard.Remark{{Path: []string{"settings", "tls"}, Text: string(doc.TLS)}}
+	if p.Exists && previous.Cluster != doc.Cluster {
+		problem(clusterIsFixed, "settings", "cluster")
+	}
+	r.Uniform = []shard.Remark{
+		{Path: []string{"settings", "tls"}, Text: string(doc.TLS)},
+		{Path: []string{"settings", "cluster"}, Text: fmt.Sprint(doc.Cluster)},
+	}
 	if p.Exists && previous.TLS != doc.TLS {
 		r.Costs = append(r.Costs, shard.Remark{Path: []string{"settings", "tls"}, Text: "new connections must change"})
 		for _, mode := range previous.TLS.stepsTo(doc.TLS) {
@@ -338,7 +347,8 @@ func readSettings(ctx context.Context, c *connection, s *settings) (readBack, er
 	}
 	maps.DeleteFunc(parameters, func(name, _ string) bool {
 		_, isSet := s.parameters[name]
-		return !isSet && (agentParameter.MatchString(name) || secondName.MatchString(name) || name == "bind")
+		isPerServer := name == "bind" || name == "maxmemory" && s.sharesMemory()
+		return !isSet && (agentParameter.MatchString(name) || secondName.MatchString(name) || isPerServer)
 	})
 	users, err := readUsers(ctx, c)
 	return readBack{parameters: parameters, users: users}, err

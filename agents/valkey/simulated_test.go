@@ -52,7 +52,7 @@ func newSimulated(t *testing.T, parameters map[string]string) *simulated {
 		"aof_last_write_status:ok\nrdb_bgsave_in_progress:0\nrdb_last_bgsave_status:ok\nrdb_changes_since_last_save:0")
 	s.listen("unix", filepath.Join(dir, socketFile))
 	s.address = s.listen("tcp", "127.0.0.1:0")
-	s.driver = &driver{machine: &machine{hosts: hosts.Open("" /* dir */)}}
+	s.driver = &driver{machine: &machine{hosts: hosts.Open("" /* dir */), slotMap: newSlotMap("" /* path */)}}
 	s.server = supervisor.Server{Dir: dir, DataDir: t.TempDir(), Log: slog.New(slog.DiscardHandler), SetAside: s.keep}
 	s.server.Report = func(kind, _ string, p supervisor.Progress) {
 		s.do(func() { s.reported = append(s.reported, fmt.Sprint(kind, " ", p.Done)) })

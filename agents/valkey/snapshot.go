@@ -17,7 +17,6 @@ import (
 	"github.com/cairndb/cairn/agents/valkey/internal/repository"
 	"github.com/cairndb/cairn/agents/valkey/internal/tool"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
-	"github.com/cairndb/cairn/shard/supervisor/process"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
@@ -178,8 +177,8 @@ func (m *machine) checkRequirements(ctx context.Context, want repository.Manifes
 }
 
 // spareMemory returns the bytes that a further server may use, beside servers that use the given bytes.
-func spareMemory(used int64) int64 {
-	spare := process.ServerMemory() - used
+func (m *machine) spareMemory(used int64) int64 {
+	spare := m.memory - used
 	text, _ := os.ReadFile("/proc/meminfo") // without it, only the limit counts
 	var kilobytes int64
 	if _, err := fmt.Sscan(parseInfo(string(text))["MemAvailable"], &kilobytes); err == nil {

@@ -99,3 +99,6 @@ func openFullFile(path string) (*os.File, fs.FileInfo, error) {
 	}
 	return file, info, nil
 }
+
+// SinceBoot returns the time since the machine's boot, by the clock of the lease file. It counts a suspension too.
+func SinceBoot() time.Duration { return time.Duration(now()) }

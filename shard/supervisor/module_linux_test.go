@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"testing"
+	"testing/fstest"
 	"time"
 
 	"github.com/cairndb/cairn/internal/platform"
@@ -25,7 +26,8 @@ __attribute__((constructor)) static void probe(void) {
 func TestHeaderHoldsOnlyOwnEpochBeforeDeadline(t *testing.T) {
 	dir := t.TempDir()
 	module, file := filepath.Join(dir, "probe.so"), filepath.Join(dir, "lease")
-	if err := CompileModule(t.Context(), []byte(leaseProbe), module, "-Wextra", "-Werror"); err != nil {
+	sources := fstest.MapFS{"probe.c": {Data: []byte(leaseProbe)}}
+	if err := CompileModule(t.Context(), sources, module, "-Wextra", "-Werror"); err != nil {
 		t.Fatal(err)
 	}
 	const slots = 131072

@@ -17,6 +17,9 @@
  * commands. A write that began under the lease may be acknowledged after it, and is then like any other write that no
  * replica has.
  *
+ * In a group that speaks the cluster protocol, the module also redirects clients: see slots.c. It can then answer them
+ * on a detached replica, so a switchover closes only those connections that would get an error.
+ *
  * The module also keeps the last RESERVED_CLIENTS of maxclients for agents and replicas: see on_client_change.
  *
  * The server must have "replica-serve-stale-data no". Clients must be denied the commands in deniedCommands (conf.go).
@@ -31,68 +34,16 @@
 #include <sys/socket.h>
 
 #include "cairn_lease.h"
+#include "slots.h"
+#include "valkey.h"
 
-/* The part of Valkey's module API that this file uses. The server resolves the functions by name. */
+/* MODULE_VERSION tells the agent which commands the module has. A test builds an older version. */
+#ifndef MODULE_VERSION
+#define MODULE_VERSION 3
+#endif
 
-typedef struct Context Context;
-typedef struct String String;
-typedef struct Reply Reply;
-typedef struct Command Command;
-typedef struct Info Info;
-typedef struct { uint64_t id, version; } Event;
-typedef struct { uint64_t version, flags, id; } Client; /* further fields follow */
-typedef int (*Handler)(Context *, String **, int);
-typedef void (*Listener)(Context *, Event, uint64_t, void *);
-
-enum { OK = 0, FAILED = 1 };
-enum { API_VERSION = 1, MODULE_VERSION = 2 };
-enum { FLAG_SCRIPT = 1 << 0, FLAG_PRIMARY = 1 << 2, FLAG_LOADING = 1 << 13, FLAG_LINK_DOWN = 1 << 14 };
-enum { REPLY_ARRAY = 3 };
-enum { FILTER_NOT_OWN_COMMANDS = 1 << 0 };
-enum { EVENT_ROLE_CHANGED = 0, NOW_PRIMARY = 0 };
-enum { EVENT_CLIENT = 4, CONNECTED = 0 };
-enum { EVENT_LOOP = 15, BEFORE_SLEEP = 0 };
-
-#define API(X) \
-	X(void, SetModuleAttribs, (Context *, const char *, int, int)) \
-	X(int, CreateCommand, (Context *, const char *, Handler, const char *, int, int, int)) \
-	X(int, SubscribeToServerEvent, (Context *, Event, Listener)) \
-	X(void *, RegisterCommandFilter, (Context *, void (*)(Command *), int)) \
-	X(uint64_t, CreateTimer, (Context *, long long, void (*)(Context *, void *), void *)) \
-	X(Context *, GetDetachedThreadSafeContext, (Context *)) \
-	X(int, GetContextFlags, (Context *)) \
-	X(unsigned long long, GetClientId, (Context *)) \
-	X(int, GetClientInfoById, (void *, uint64_t)) \
-	X(String *, GetClientUserNameById, (Context *, uint64_t)) \
-	X(int, DeauthenticateAndCloseClient, (Context *, uint64_t)) \
-	X(Info *, GetServerInfo, (Context *, const char *)) \
-	X(long long, ServerInfoGetFieldSigned, (Info *, const char *, int *)) \
-	X(void, FreeServerInfo, (Context *, Info *)) \
-	X(unsigned long long, CommandFilterGetClientId, (Command *)) \
-	X(String *, CommandFilterArgGet, (Command *, int)) \
-	X(const char *, StringPtrLen, (const String *, size_t *)) \
-	X(void, FreeString, (Context *, String *)) \
-	X(int, StringToULongLong, (const String *, unsigned long long *)) \
-	X(Reply *, Call, (Context *, const char *, const char *, ...)) \
-	X(const char *, CallReplyStringPtr, (Reply *, size_t *)) \
-	X(void, FreeCallReply, (Reply *)) \
-	X(int, ReplyWithCallReply, (Context *, Reply *)) \
-	X(int, ReplyWithSimpleString, (Context *, const char *)) \
-	X(int, ReplyWithCString, (Context *, const char *)) \
-	X(int, ReplyWithLongLong, (Context *, long long)) \
-	X(int, ReplyWithError, (Context *, const char *)) \
-	X(int, ReplyWithMap, (Context *, long)) \
-	X(int, CommandFilterArgsCount, (Command *)) \
-	X(int, CommandFilterArgReplace, (Command *, int, String *)) \
-	X(String *, CreateString, (Context *, const char *, size_t)) \
-	X(int, CallReplyType, (Reply *)) \
-	X(size_t, CallReplyLength, (Reply *)) \
-	X(Reply *, CallReplyArrayElement, (Reply *, size_t)) \
-	X(int, WrongArity, (Context *)) \
-	X(void, Log, (Context *, const char *, const char *, ...))
-
-#define DECLARE(result, name, parameters) static result (*name) parameters;
-API(DECLARE)
+#define DEFINE(result, name, parameters) result (*name) parameters;
+API(DEFINE)
 
 /* GRACE_NS is how long a late lease is awaited even if the lease file asks for no patience. */
 #define GRACE_NS (250 * 1000 * 1000ull)
@@ -100,6 +51,8 @@ API(DECLARE)
 #define FIRST_LEASE_NS (5 * 1000 * 1000 * 1000ull)
 /* HOLD_POLL_MS is how often the module looks for a late lease. */
 #define HOLD_POLL_MS 2
+/* YIELD_NS is how long a switchover may take from CAIRN.YIELD to the demotion, and from then to the new link. */
+#define YIELD_NS (3 * 1000 * 1000 * 1000ull)
 /* ENDLESS_MS is the length of each pause. It must not end unseen, because a paused command skips the filter. */
 #define ENDLESS_MS "31536000000"
 /* RESERVED_CLIENTS is reservedClients in limits.go. */
@@ -110,8 +63,11 @@ API(DECLARE)
 /* monitoring_commands are those with which an application may log in to any server, and inspect it. */
 static const char *const monitoring_commands[] = {
 	"acl", "auth", "cairn.config", "client", "command", "commandlog", "config", "hello", "info", "latency", "quit",
-	"role", "select", "slowlog", NULL,
+	"readonly", "readwrite", "role", "select", "slowlog", NULL,
 };
+
+/* Pause is the state of the server's only pause. */
+typedef enum { PAUSE_NONE, PAUSE_WRITE, PAUSE_ALL } Pause;
 
 static Context *self;
 static cairn_lease lease;
@@ -124,7 +80,14 @@ static uint64_t last_epoch;   /* of the latest CAIRN.LEAD */
 static uint64_t leased_until; /* the latest deadline of this epoch, or when its first lease is due */
 static char *history;         /* see CAIRN.SETHISTORY */
 
-static bool holding;      /* all clients are paused */
+static Pause paused;        /* only settle and set_guard change it */
+static long long paused_at; /* the last turn in which clients were paused */
+static bool has_slots;      /* see CAIRN.SLOTS */
+static uint64_t yield_end;  /* until when a missing lease means a switchover; see CAIRN.YIELD */
+static uint64_t link_due;   /* when a former primary that has kept its clients must follow its successor, or 0 */
+
+static bool holding;      /* all clients are paused, because the lease is late */
+static bool awaiting;     /* a replica delays its redirections; see slots_awaits_primary */
 static bool guarding;     /* writes are paused, even under the lease; see CAIRN.GUARD */
 static long long turns;   /* of the event loop, which does not turn during a script */
 static uint64_t agent;    /* the client that has last run CAIRN.DO */
@@ -164,11 +127,22 @@ static void pause_clients(void)
 	RUN("CLIENT", "ccc", "PAUSE", ENDLESS_MS, "ALL");
 }
 
-/* release_clients ends a pause, except that writes continue to wait for the guard. */
-static void release_clients(void)
+/* update_pause makes the server's pause match holding, guarding and awaiting. */
+static void update_pause(void)
 {
-	RUN("CLIENT", "c", "UNPAUSE");
-	if (guarding)
+	Pause wanted = holding ? PAUSE_ALL : guarding || awaiting ? PAUSE_WRITE : PAUSE_NONE;
+
+	if (paused != PAUSE_NONE)
+		paused_at = turns;
+	if (wanted == paused)
+		return;
+	paused = wanted;
+	if (wanted == PAUSE_ALL) {
+		pause_clients();
+		return;
+	}
+	RUN("CLIENT", "c", "UNPAUSE"); /* a further pause would only add to the present one */
+	if (wanted == PAUSE_WRITE)
 		RUN("CLIENT", "ccc", "PAUSE", ENDLESS_MS, "WRITE");
 }
 
@@ -191,12 +165,40 @@ static bool is_application(uint64_t client)
 	return !is_agent;
 }
 
+static bool is_monitoring_name(const char *name, size_t length)
+{
+	for (const char *const *known = monitoring_commands; *known != NULL; known++)
+		if (strlen(*known) == length && strncasecmp(name, *known, length) == 0)
+			return true;
+	return false;
+}
+
+/*
+ * survives_switchover reports whether a line of CLIENT LIST has a client that a detached replica can answer. It cannot
+ * answer one that was blocked (flag c), one in a transaction (x), or one whose held command needs data. A held
+ * client has the flag b, or u within CAIRN.DO.
+ */
+static bool survives_switchover(const char *line)
+{
+	const char *flags = strstr(line, " flags=");
+	const char *command = strstr(line, " cmd=");
+
+	if (flags == NULL || command == NULL)
+		return false;
+	flags += strlen(" flags=");
+	command += strlen(" cmd=");
+	if (flags[strcspn(flags, "cx ")] != ' ')
+		return false;
+	return flags[strcspn(flags, "bu ")] == ' ' || strncmp(command, "cairn.", strlen("cairn.")) == 0 ||
+	       is_monitoring_name(command, strcspn(command, "| "));
+}
+
 /*
  * disconnect_listed shuts down the sockets of the applications in a reply of CLIENT LIST, and frees that reply. No
  * further byte reaches them, even from an I/O thread, and the server frees each client when it notices. CLIENT KILL
- * would free a client at once, even the one whose command is in the filter.
+ * would free a client at once, even the one whose command is in the filter. is_spared may be NULL.
  */
-static void disconnect_listed(Reply *list)
+static void disconnect_listed(Reply *list, bool (*is_spared)(const char *line))
 {
 	size_t length = 0;
 	const char *text = list == NULL ? NULL : CallReplyStringPtr(list, &length);
@@ -209,15 +211,17 @@ static void disconnect_listed(Reply *list)
 	for (char *line = strtok_r(lines, "\n", &rest); line != NULL; line = strtok_r(NULL, "\n", &rest)) {
 		const char *fd = strstr(line, " fd="); /* a line starts with "id=", and no name has a space */
 
+		if (is_spared != NULL && is_spared(line))
+			continue;
 		if (fd != NULL && is_application(strtoull(line + strlen("id="), NULL, 10)))
 			shutdown(atoi(fd + strlen(" fd=")), SHUT_RDWR);
 	}
 	free(lines);
 }
 
-static void disconnect_applications(void)
+static void disconnect_applications(bool (*is_spared)(const char *line))
 {
-	disconnect_listed(Call(self, "CLIENT", "c", "LIST"));
+	disconnect_listed(Call(self, "CLIENT", "c", "LIST"), is_spared);
 }
 
 /* disconnect_application does nothing to other clients. */
@@ -228,68 +232,80 @@ static void disconnect_application(uint64_t client)
 	if (client == previous || !is_application(client))
 		return;
 	previous = client;
-	disconnect_listed(Call(self, "CLIENT", "ccl", "LIST", "ID", (long long) client));
+	disconnect_listed(Call(self, "CLIENT", "ccl", "LIST", "ID", (long long) client), NULL);
 }
 
-/* keep_turning makes the event loop turn during a hold, so that on_event_loop runs. */
+/* keep_turning makes the event loop turn while clients wait for settle, so that on_event_loop runs. */
 static void keep_turning(Context *ctx, void *unused)
 {
-	if (holding)
+	if (holding || awaiting)
 		CreateTimer(ctx, HOLD_POLL_MS, keep_turning, NULL);
+}
+
+static bool is_link_down(void)
+{
+	return !is_primary && (GetContextFlags(NULL) & FLAG_LINK_DOWN);
+}
+
+/* must_hold reports whether a primary lacks its lease. It demotes a primary whose lease is over. */
+static bool must_hold(void)
+{
+	if (!is_primary || has_lease())
+		return false;
+	if (cairn_lease_open(&lease, lease_path) && has_lease()) /* the agent may have replaced a deleted file */
+		return false;
+	if (epoch != 0 && !is_overdue())
+		return true;
+	Log(self, "warning", "becoming a detached replica, because this server has no lease");
+	yield_end = 0;
+	RUN("REPLICAOF", "cc", "127.0.0.1", "0");
+	if (is_primary) /* the demotion has failed, so the clients stay paused until it succeeds */
+		disconnect_applications(NULL);
+	return is_primary;
+}
+
+/* expire_switchover closes the connections that a former primary has kept, unless it has followed in time. */
+static void expire_switchover(void)
+{
+	if (!is_link_down()) {
+		link_due = 0;
+	} else if (cairn_lease_now() > link_due) { /* its subscribers and the caches of its clients would go stale */
+		link_due = 0;
+		disconnect_applications(NULL);
+	}
 }
 
 /* settle makes the server serve, hold or refuse, as the lease demands. */
 static void settle(void)
 {
-	bool hold = is_primary && !has_lease();
+	bool was_waiting = holding || awaiting;
 
-	if (hold && cairn_lease_open(&lease, lease_path)) /* the agent may have replaced a deleted file */
-		hold = !has_lease();
-	if (hold && (epoch == 0 || is_overdue())) {
-		Log(self, "warning", "becoming a detached replica, because this server has no lease");
-		RUN("REPLICAOF", "cc", "127.0.0.1", "0");
-		hold = is_primary; /* if the demotion has failed, the clients stay paused until it succeeds */
-		if (hold)
-			disconnect_applications();
-	}
-	if (hold == holding)
-		return;
-	holding = hold;
-	if (hold) {
-		pause_clients();
+	holding = must_hold();
+	awaiting = has_slots && slots_awaits_primary(is_link_down());
+	if (link_due != 0)
+		expire_switchover();
+	update_pause();
+	if (!was_waiting)
 		keep_turning(self, NULL);
-	} else {
-		release_clients();
-	}
 }
 
 static void set_guard(bool wanted)
 {
-	if (guarding == wanted)
-		return;
 	guarding = wanted;
-	if (!holding)
-		release_clients();
+	update_pause();
 }
 
-static bool has_word(Command *command, int position, const char *word)
-{
-	String *argument = CommandFilterArgGet(command, position);
-
-	return argument != NULL && strcasecmp(StringPtrLen(argument, NULL), word) == 0;
-}
-
-static bool is_named(Command *command, const char *name)
+static inline bool is_named(Command *command, const char *name)
 {
 	return has_word(command, 0, name);
 }
 
 static bool is_monitoring(Command *command)
 {
-	for (const char *const *name = monitoring_commands; *name != NULL; name++)
-		if (is_named(command, *name))
-			return true;
-	return false;
+	size_t length;
+	const char *name = StringPtrLen(CommandFilterArgGet(command, 0), &length);
+
+	return is_monitoring_name(name, length);
 }
 
 /* is_publishing exempts the greetings that a Sentinel sends to each replica until Cairn has taken over. */
@@ -316,11 +332,9 @@ static void filter_on_replica(Command *command)
 		disconnect_application(client);
 }
 
-/* filter runs before the server decides whether to postpone or refuse a command. */
-static void filter(Command *command)
+/* fence makes the server hold or refuse a command unless it has the lease. */
+static inline void fence(Command *command)
 {
-	if (!is_primary)
-		filter_on_replica(command);
 	if (!holding && (!is_primary || has_lease()))
 		return;
 	/* A demotion would keep the rest of a script from the replicas. Other clients are refused with BUSY meanwhile. */
@@ -373,6 +387,7 @@ static void on_client_change(Context *ctx, Event event, uint64_t subevent, void 
 
 	if (subevent != CONNECTED) {
 		forget_newcomer(find_newcomer(client));
+		slots_on_disconnect(client);
 	} else if (newcomer_count < RESERVED_CLIENTS && is_reserve_in_use()) { /* Valkey refuses any further ones */
 		newcomers[newcomer_count].client = client;
 		newcomers[newcomer_count].deadline = cairn_lease_now() + LOGIN_NS;
@@ -380,20 +395,21 @@ static void on_client_change(Context *ctx, Event event, uint64_t subevent, void 
 	}
 }
 
-/* refuse_newcomer turns each command of a newcomer into CAIRN.FULL, except for the logins of agents and replicas. */
-static void refuse_newcomer(Command *command)
+/*
+ * refuse_newcomer turns each command of a newcomer into CAIRN.FULL, except for the logins of agents and replicas. It
+ * reports whether it has done so.
+ */
+static bool refuse_newcomer(Command *command)
 {
-	static const char name[] = "cairn.full";
-
-	if (newcomer_count == 0)
-		return;
 	uint64_t client = CommandFilterGetClientId(command);
+
 	if (find_newcomer(client) < 0 || !is_application(client) || is_named(command, "ping"))
-		return;
+		return false;
 	if (is_named(command, "auth") && CommandFilterArgsCount(command) == 3 &&
 	    is_user_of_agents(CommandFilterArgGet(command, 1)))
-		return;
-	CommandFilterArgReplace(command, 0, CreateString(NULL, name, strlen(name)));
+		return false;
+	rename_command(command, "cairn.full");
+	return true;
 }
 
 /* expire_newcomers closes the reserved connections that have not logged in as an agent or a replica in time. */
@@ -418,6 +434,7 @@ static void on_event_loop(Context *ctx, Event event, uint64_t subevent, void *da
 	turns++;
 	promoter = 0;
 	expire_newcomers();
+	slots_on_turn();
 	settle();
 }
 
@@ -429,18 +446,13 @@ static void on_role_change(Context *ctx, Event event, uint64_t subevent, void *d
 	is_primary = subevent == NOW_PRIMARY;
 	epoch = 0;
 	if (was_primary && !is_primary) {
-		disconnect_applications();
+		bool is_switchover = cairn_lease_now() < yield_end;
+
+		disconnect_applications(is_switchover ? survives_switchover : NULL);
+		link_due = is_switchover ? cairn_lease_now() + YIELD_NS : 0;
 		set_guard(false);
 	}
-}
-
-static int forward(Context *ctx, Reply *reply)
-{
-	if (reply == NULL)
-		return ReplyWithError(ctx, "ERR the command has no reply");
-	ReplyWithCallReply(ctx, reply);
-	FreeCallReply(reply);
-	return OK;
+	yield_end = 0;
 }
 
 /* CAIRN.DO COMMAND [ARGUMENT...] runs a command for the agent, even during a hold. The command must not write. */
@@ -488,6 +500,33 @@ static int guard_command(Context *ctx, String **argv, int argc)
 		return ReplyWithError(ctx, "NOPERM only the agent may run this command");
 	settle(); /* the delayed writes do not pass the filter again */
 	set_guard(is_primary && strcasecmp(StringPtrLen(argv[1], NULL), "on") == 0);
+	return ReplyWithSimpleString(ctx, "OK");
+}
+
+/* CAIRN.SLOTS SHARD SHARDS ADDRESS ID MAP_FILE makes the server speak the cluster protocol until it exits. */
+static int slots_command(Context *ctx, String **argv, int argc)
+{
+	if (argc != 6)
+		return WrongArity(ctx);
+	if (is_application(GetClientId(ctx))) /* see guard_command */
+		return ReplyWithError(ctx, "NOPERM only the agent may run this command");
+	const char *error = slots_enable(ctx, argv + 1);
+	if (error != NULL)
+		return ReplyWithError(ctx, error);
+	has_slots = true;
+	return ReplyWithSimpleString(ctx, "OK");
+}
+
+/*
+ * CAIRN.YIELD announces a switchover to a server with slots. If its lease then ends, it redirects the commands that it
+ * holds, and keeps its connections. The switchover may still be cancelled.
+ */
+static int yield_command(Context *ctx, String **argv, int argc)
+{
+	if (is_application(GetClientId(ctx))) /* see guard_command */
+		return ReplyWithError(ctx, "NOPERM only the agent may run this command");
+	if (has_slots && is_primary)
+		yield_end = cairn_lease_now() + YIELD_NS;
 	return ReplyWithSimpleString(ctx, "OK");
 }
 
@@ -542,11 +581,8 @@ static int kill_command(Context *ctx, String **argv, int argc)
  */
 static void redirect_config_get(Command *command)
 {
-	static const char name[] = "cairn.config";
-
-	if (CommandFilterArgsCount(command) > 2 && is_named(command, "config") &&
-	    strcasecmp(StringPtrLen(CommandFilterArgGet(command, 1), NULL), "get") == 0)
-		CommandFilterArgReplace(command, 0, CreateString(NULL, name, strlen(name)));
+	if (CommandFilterArgsCount(command) > 2 && is_named(command, "config") && has_word(command, 1, "get"))
+		rename_command(command, "cairn.config");
 }
 
 /* is_password reports whether a parameter has a password. The server repeats a name as the client has spelled it. */
@@ -587,7 +623,34 @@ static int config_command(Context *ctx, String **argv, int argc)
 	return OK;
 }
 
-int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
+/* present_role returns the role in which slots.c must judge a command. */
+static inline Role present_role(void)
+{
+	if (!is_primary)
+		return ROLE_REPLICA;
+	return holding && cairn_lease_now() < yield_end ? ROLE_YIELDING : ROLE_PRIMARY;
+}
+
+/* filter runs before the server decides whether to postpone or refuse a command. */
+static void filter(Command *command)
+{
+	size_t length;
+	const char *name = StringPtrLen(CommandFilterArgGet(command, 0), &length);
+
+	fence(command);
+	if (newcomer_count > 0 && refuse_newcomer(command))
+		return;
+	/* A command that was paused runs without passing the filter again, at the latest in the turn after the pause. */
+	bool has_postponed = paused != PAUSE_NONE || turns <= paused_at + 1;
+	if (has_slots && slots_filter(command, name, length, present_role(), has_postponed))
+		return;
+	if ((name[0] | ' ') == 'c')
+		redirect_config_get(command);
+	if (!is_primary)
+		filter_on_replica(command);
+}
+
+__attribute__((visibility("default"))) int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 {
 	int (*resolve)(const char *, void *) = *(void **) ctx; /* the first field of the context */
 	/* The arguments of CAIRN.DO include passwords, and every user may read the slow log. */
@@ -618,8 +681,9 @@ int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 	    CreateCommand(ctx, "cairn.kill", kill_command, busy_flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.config", config_command, flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.full", full_command, login_flags, 0, 0, 0) != OK ||
-	    RegisterCommandFilter(ctx, redirect_config_get, FILTER_NOT_OWN_COMMANDS) == NULL ||
-	    RegisterCommandFilter(ctx, refuse_newcomer, FILTER_NOT_OWN_COMMANDS) == NULL ||
+	    CreateCommand(ctx, "cairn.slots", slots_command, flags, 0, 0, 0) != OK ||
+	    CreateCommand(ctx, "cairn.yield", yield_command, flags, 0, 0, 0) != OK ||
+	    !slots_create_commands(ctx) ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_CLIENT, 1}, on_client_change) != OK ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_ROLE_CHANGED, 1}, on_role_change) != OK ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_LOOP, 1}, on_event_loop) != OK ||

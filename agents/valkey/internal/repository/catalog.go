@@ -33,6 +33,8 @@ type Manifest struct {
 	Name string `json:"name"`
 	// GroupID is shard.Copy.GroupID of the group that has taken the backup.
 	GroupID uint64 `json:"group_id"`
+	// Shards is the number of shards among which that group divides the slots, or 0 if it is no cluster.
+	Shards int `json:"shards,omitempty"`
 	// The snapshot has each write from before Started, and none from after Finished. Both are whole seconds.
 	Started  time.Time `json:"started"`
 	Finished time.Time `json:"finished"`

@@ -1,0 +1,114 @@
+//go:build servers
+
+package valkey_test
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/cairndb/cairn/agents/valkey"
+)
+
+var countInstructions = flag.Bool("instructions", false, "run TestSlotsCostNoMoreThanNativeCluster, which needs valgrind")
+
+// costedRequests are sent with another key in the place of each %[1]s.
+var costedRequests = []string{
+	"GET %[1]s",
+	"SET %[1]s value",
+	"MSET {%[1]s}1 value {%[1]s}2 value",
+	"ZUNIONSTORE {%[1]s}1 1 {%[1]s}2",
+	"XREAD STREAMS stream:%[1]s 0",
+	"EVAL return_server.call('get',KEYS[1]) 1 %[1]s",
+	"MULTI\nSET %[1]s value\nGET %[1]s\nEXEC",
+}
+
+// TestSlotsCostNoMoreThanNativeCluster counts the instructions of a request in the server's process. Cairn's figure
+// includes the check of the lease, which a native cluster does not have. Both servers own all slots.
+func TestSlotsCostNoMoreThanNativeCluster(t *testing.T) {
+	if !*countInstructions {
+		t.Skip("needs -instructions")
+	}
+	wrapper := func(dir string) []string {
+		return []string{"valgrind", "--tool=callgrind", "--callgrind-out-file=" + filepath.Join(dir, "counts"),
+			"--dump-before=lastsaveCommand"}
+	}
+	cairnDir, nativeDir := t.TempDir(), t.TempDir()
+	if _, err := exec.LookPath("valgrind"); err != nil {
+		t.Fatal(err)
+	}
+	cairn := startWrappedServer(t, wrapper(cairnDir), "--databases", "1")
+	cairn.must(cairn.asAgent("CAIRN.SLOTS", 0, 1, cairn.address, valkey.ServerID(cairn.address), cairn.mapPath()))
+	cairn.setUser("default", "")
+	cairn.lead(1)
+	native := startNative(t, wrapper(nativeDir)...)
+	native.must(native.conn.Do("CLUSTER", "ADDSLOTSRANGE", 0, 16383))
+	native.awaitReply("cluster_state:ok", "CLUSTER", "INFO")
+
+	table := "\n| request | pipeline | Cairn | native | ratio |\n|---|---|---|---|---|\n"
+	for _, request := range costedRequests {
+		for _, pipeline := range []int{1, 32} {
+			got, want := cost(cairn, cairnDir, request, pipeline), cost(native, nativeDir, request, pipeline)
+			name, _, _ := strings.Cut(strings.ReplaceAll(request, "\n", " "), " ")
+			table += fmt.Sprintf("| %s | %d | %d | %d | %.2f |\n", name, pipeline, got, want, float64(got)/float64(want))
+			if got > want {
+				t.Errorf("%s in pipelines of %d: got %d instructions, want at most %d", name, pipeline, got, want)
+			}
+		}
+	}
+	t.Log(table)
+}
+
+// cost returns the instructions for a request, which is the least of several rounds, because the server also does
+// periodic work. Valgrind writes its counts to dir at each LASTSAVE, and then resets them.
+func cost(s *server, dir, request string, pipeline int) (least int) {
+	const rounds, requests = 5, 320
+	conn := s.dial()
+	defer conn.Close()
+	for round := range rounds {
+		s.must(conn.Do("LASTSAVE"))
+		for first := 0; first < requests; first += pipeline {
+			for i := range pipeline {
+				for line := range strings.Lines(fmt.Sprintf(request, fmt.Sprint("user:", 100_000+first+i))) {
+					args := lineArguments(line)
+					s.must(nil, conn.Send(args[0].(string), args[1:]...))
+				}
+			}
+			replies, err := conn.Do("") // flushes the commands, and returns all replies
+			if text := formatReply(replies, err); strings.Contains(text, "-") {
+				s.Fatalf("%s: got %s", request, text)
+			}
+		}
+		s.must(conn.Do("LASTSAVE"))
+		if count := takeLatestCount(s, dir) / requests; round == 0 || count < least {
+			least = count
+		}
+	}
+	return least
+}
+
+// takeLatestCount returns the instructions in the later of two files that valgrind has written, and deletes both.
+func takeLatestCount(s *server, dir string) (count int) {
+	files, _ := filepath.Glob(filepath.Join(dir, "counts.*")) // the pattern is valid
+	latest := 0
+	for _, file := range files {
+		text, err := os.ReadFile(file)
+		s.must(nil, err)
+		s.must(nil, os.Remove(file))
+		summary := regexp.MustCompile(`(?m)^summary: (\d+)`).FindSubmatch(text)
+		if part, _ := strconv.Atoi(filepath.Ext(file)[1:]); part > latest && summary != nil {
+			latest = part
+			count, _ = strconv.Atoi(string(summary[1]))
+		}
+	}
+	if count == 0 {
+		s.Fatalf("valgrind has written no counts to %s", dir)
+	}
+	return count
+}
