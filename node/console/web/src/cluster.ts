@@ -145,7 +145,7 @@ function addRange(c: Cluster, id: number, entry: Entries['range']) {
     keyspace: entry.keyspace, shard: entry.shard, start: entry.start, voters: entry.voters, learners: entry.learners, epoch: entry.epoch,
     paused: entry.paused, constraints: entry.constraints, violates: entry.violates, stuck: entry.stuck, // not spread, which is ten times slower
     witnesses: entry.witnesses, observers: entry.observers, inSync: entry.inSync, minCopies: entry.minCopies,
-    sharedZone: entry.sharedZone, upstream: entry.upstream, span: entry.span, hot: entry.hot,
+    sharedZone: entry.sharedZone, upstream: entry.upstream, span: entry.span, owns: entry.owns, hot: entry.hot,
     id, kind, live, quorum, served,
     name: kind === 'shards' ? `${entry.keyspace}/${entry.shard}` : `r${id}`,
     leader: served && leader?.up ? leader.id : undefined,

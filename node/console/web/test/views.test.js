@@ -45,6 +45,20 @@ describe('generated views', () => {
     }
   })
 
+  it('shows the keys, the memory and the load of a shard', async t => {
+    const frames = clusterWithSilentNode(3)
+    frames[0].set['range/1000'].owns = 'slots 0-1365'
+    frames[0].set['usage/1000'] = { rate: 340, bytes: 40 << 20, memory: 50 << 20 }
+    const view = await serveView(cluster.host, frames)
+    t.after(view.close)
+    await visit(browser, view.url, async page => {
+      await go(page, 'shards')
+      await eventually(async () => assert.match(await page.locator('table.list tbody').innerText(), /slots 0-1365.*40\sMiB\s+50\sMiB\s+340/s))
+      await go(page, 'shards/orders/0')
+      await eventually(async () => assert.match(await page.locator('.facts').first().innerText(), /Owns\sslots 0-1365.*Memory\s50\sMiB/s))
+    })
+  })
+
   it('draws each kind of problem in the words of the node, and those of an earlier moment', async t => {
     const problems = goldenProblems()
     const view = await serveView(cluster.host, clusterWithProblems(problems))
