@@ -50,7 +50,7 @@ func Profile() profile.Profile {
 		Ports:    map[string]int{"sentinel": defaultSentinelPort},
 		TLS:      true,
 		Backups:  true,
-		Sharding: &profile.Sharding{Max: 256, Setting: "cluster", Limits: shardingLimits},
+		Sharding: &profile.Sharding{Max: maxShards, Setting: "cluster", Limits: shardingLimits},
 
 		Declaration:   declaration,
 		Creates:       profile.CreatesUser,

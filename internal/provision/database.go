@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/await"
 	"github.com/cairndb/cairn/internal/provision/declaration"
 )
 
@@ -105,15 +106,8 @@ func (p *Provisioner) Provision(ctx context.Context, db Database) (changed bool,
 	if err := db.Reached(Applied); err != nil {
 		return false, err
 	}
-	changed = created || len(changes) > 0
-	for _, id := range shards {
-		backedUp, err := p.ensureBackup(ctx, db, id)
-		if err != nil {
-			return changed, err
-		}
-		changed = changed || backedUp
-	}
-	return changed, nil
+	backedUp, err := p.ensureBackups(ctx, db, shards)
+	return created || len(changes) > 0 || backedUp, err
 }
 
 // Exists reports whether a group has its data: it was created, and is no placeholder.
@@ -297,23 +291,38 @@ func (p *Provisioner) fill(ctx context.Context, db Database, lastRestore uint64)
 	return nil
 }
 
-// ensureBackup takes a backup of a shard, unless the repository has one from which the present data can be restored.
-func (p *Provisioner) ensureBackup(ctx context.Context, db Database, id uint32) (backedUp bool, _ error) {
+// ensureBackups takes a backup of each shard, unless the repository has one from which its present data can be
+// restored. It requests all before it waits for any, so that the leaders work at the same time.
+func (p *Provisioner) ensureBackups(ctx context.Context, db Database, shards []uint32) (backedUp bool, _ error) {
 	if !db.HasRepository {
 		return false, nil
 	}
-	backups, err := p.listBackups(ctx, db.Group, id)
-	isUsable := func(b *metapb.ShardBackup) bool { return !b.Outdated && !b.Damaged }
-	if err != nil || slices.ContainsFunc(backups, isUsable) {
-		return false, err
+	var requests []*clusterpb.BackUpShardRequest
+	for _, id := range shards {
+		backups, err := p.listBackups(ctx, db.Group, id)
+		if err != nil {
+			return false, err
+		}
+		if slices.ContainsFunc(backups, func(b *metapb.ShardBackup) bool { return !b.Outdated && !b.Damaged }) {
+			continue
+		}
+		p.reportf("taking a backup of %s/%d", db.Group, id)
+		req := &clusterpb.BackUpShardRequest{Group: db.Group, Shard: id}
+		resp, _ := await.RequestBackup(ctx, p.cluster, req) // after an error, the wait makes a new request
+		req.SinceUnixMicros = resp.GetSinceUnixMicros()
+		requests = append(requests, req)
 	}
-	p.reportf("taking a backup of %s/%d", db.Group, id)
-	resp, err := p.shardWait().Backup(ctx, &clusterpb.BackUpShardRequest{Group: db.Group, Shard: id}, 0 /* limit */)
-	if failure := resp.GetFailure(); failure != "" {
-		return false, fmt.Errorf("the backup of %s/%d has failed: %s: check the repository (%s), "+
-			"and repeat the command", db.Group, id, failure, resp.Repository)
+	for _, req := range requests {
+		resp, err := p.shardWait().Backup(ctx, req, 0 /* limit */)
+		if err != nil {
+			return false, err
+		}
+		if resp.Failure != "" {
+			return false, fmt.Errorf("the backup of %s/%d has failed: %s: check the repository (%s), "+
+				"and repeat the command", db.Group, req.Shard, resp.Failure, resp.Repository)
+		}
 	}
-	return err == nil, err
+	return len(requests) > 0, nil
 }
 
 func (p *Provisioner) listBackups(ctx context.Context, group string, id uint32) ([]*metapb.ShardBackup, error) {

@@ -35,7 +35,8 @@ import (
 
 const (
 	agentNodes     = 3
-	agentSetupTime = 5 * time.Minute // limits the creation of the cluster, its database and its first backup
+	agentSetupTime = 5 * time.Minute  // limits the creation of the cluster, its database and its first backup
+	shardSetupTime = 10 * time.Second // is added for each shard, which has three servers and a backup
 	appName        = "shop"
 )
 
@@ -200,7 +201,7 @@ func (m *managed) agentText(node int, keys map[string]any) ([]byte, error) {
 
 // setUp creates the database, and prints how to use it.
 func (m *managed) setUp(ctx context.Context, out io.Writer) error {
-	ctx, cancel := context.WithTimeout(ctx, agentSetupTime)
+	ctx, cancel := context.WithTimeout(ctx, agentSetupTime+time.Duration(m.shards)*shardSetupTime)
 	defer cancel()
 	fmt.Fprintf(out, "starting %d nodes in %s\n", len(m.addresses), m.dir)
 	for i := range m.processes {
