@@ -3,8 +3,10 @@
 package valkey_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -12,6 +14,7 @@ import (
 
 	goredis "github.com/redis/go-redis/v9"
 
+	"github.com/cairndb/cairn/agents/valkey"
 	"github.com/cairndb/cairn/internal/rig"
 )
 
@@ -85,6 +88,7 @@ func TestClusterServesOneDatasetFromAllShards(t *testing.T) {
 	}
 	for settings, want := range map[string]string{
 		"{cluster: false}":                              "fixed when the group is created",
+		"{parameters: {maxmemory-clients: 10%}}":        "state a size",
 		"{parameters: {databases: 2}}":                  "only database 0",
 		"{parameters: {maxmemory-policy: allkeys-lru}}": "also set maxmemory",
 	} {
@@ -92,4 +96,71 @@ func TestClusterServesOneDatasetFromAllShards(t *testing.T) {
 			t.Errorf("%s: got %v, want a refusal with %q", settings, err, want)
 		}
 	}
+}
+
+// The operator states one figure for each machine, and no maxmemory.
+//
+//test:ci
+func TestClusterSharesMemoryOfMachine(t *testing.T) {
+	const shards, memoryMiB = 2, 100
+	c := newCluster(t, 3)
+	for _, m := range c.machines {
+		m.config["memory"] = fmt.Sprint(memoryMiB, "mb")
+	}
+	c.start()
+	c.createSharded(shards)
+	client, value := c.clusterClient(c.machines[0]), strings.Repeat("x", 64<<10)
+	c.Await("the first map", func() error { return client.Ping(t.Context()).Err() })
+
+	// One shard may take more than an equal share. The writer is slow enough for the agents to follow it.
+	written := 0
+	c.Await("a refusal of writes", func() error {
+		for range 40 {
+			if err := client.Set(t.Context(), fmt.Sprint("{hot}", written), value, 0).Err(); err != nil {
+				return rig.Contains(err.Error(), "OOM")
+			}
+			written++
+		}
+		return errors.New("there is still room")
+	})
+	if mib := written * len(value) >> 20; mib < memoryMiB/2/5*4 || mib > memoryMiB/5*4 {
+		t.Errorf("one shard has taken %d MiB, want more than half of the budget, and at most all of it", mib)
+	}
+	c.Await("the status to name the machine's memory", func() error {
+		_ = client.Set(t.Context(), "{hot}", strings.Repeat(value, 64), 0) // the application keeps trying
+		out, _ := c.Try("status")
+		return rig.Contains(out, "used up their memory")
+	})
+
+	flush := func(ctx context.Context, primary *goredis.Client) error { return primary.FlushAll(ctx).Err() }
+	c.Must(client.ForEachMaster(t.Context(), flush))
+	c.Await("room in the other shard", func() error {
+		return client.Set(t.Context(), valkey.KeyOf("cold", 0, shards), strings.Repeat(value, 200), 0).Err()
+	})
+}
+
+func TestClusterRefusesFirstSnapshotWithForeignKeys(t *testing.T) {
+	c := newCluster(t, 3)
+	source := startServer(t)
+	source.lead(1)
+	source.must(source.conn.Do("SET", valkey.KeyOf("foreign", 1, 2), 1))
+	source.must(source.conn.Do("SAVE"))
+	snapshot, err := os.ReadFile(filepath.Join(source.dir, "dump.rdb"))
+	c.Must(err)
+	for _, m := range c.machines {
+		c.Must(os.MkdirAll(m.Path("valkey/0/data"), 0o700))
+		m.Write("valkey/0/data/dump.rdb", string(snapshot))
+	}
+	c.start()
+	c.Await("the document", func() error {
+		_, err := rig.Output(c.Command("{cluster: true}", "config", "set", "valkey", "--file", "-"))
+		return err
+	})
+	c.Await("the rollout", func() error {
+		_, err := c.Try(append([]string{"config", "rollout", "valkey", "--wait"}, fastGates...)...)
+		return err
+	})
+	c.MayReportLoss() // each copy is elected in turn, and refuses to lead
+	c.Cairn("shard-group", "create", "valkey", "--storage", "valkey", "--shards", "2")
+	c.AwaitOutput("shard show valkey/0", "but the shard owns 0-8191")
 }

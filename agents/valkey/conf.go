@@ -22,9 +22,10 @@ const (
 )
 
 // deniedCommands end the rules of each user of applications. They could undo the fencing, acknowledge writes like a
-// replica, or reveal the agents' password.
+// replica, or reveal the agents' password. After SCRIPT DEBUG, Valkey 9.1.0 stops or crashes in the next script of
+// any client.
 const deniedCommands = "-replicaof -slaveof -failover -sync -psync -replconf -client|pause -client|unpause -shutdown " +
-	"-config -debug -module -acl|setuser -acl|deluser -acl|load -acl|save -acl|list -acl|getuser " +
+	"-config -debug -script|debug -module -acl|setuser -acl|deluser -acl|load -acl|save -acl|list -acl|getuser " +
 	"-cairn.do -cairn.lead -cairn.history -cairn.sethistory"
 
 // slotCommands are the commands that the module puts in the place of others in a cluster. Every user needs them.

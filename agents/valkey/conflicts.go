@@ -49,8 +49,11 @@ func (s *settings) conflicts() (found []shard.Remark) {
 		refuse("databases", "a cluster has only database 0: remove it")
 	}
 	if s.Cluster && p.number("maxmemory") == 0 && p.parameters["maxmemory-policy"] != "noeviction" {
-		refuse("maxmemory-policy", "a cache would fill all memory, and leave no room for the copies of a lost machine: "+
+		refuse("maxmemory-policy", "a cache would fill all memory, and leave no room for a repair: "+
 			"also set maxmemory, which applies to each shard")
+	}
+	if s.sharesMemory() && strings.HasSuffix(p.parameters["maxmemory-clients"], "%") {
+		refuse("maxmemory-clients", "a share of maxmemory would shrink as the machine fills: state a size")
 	}
 	if p.parameters["replica-ignore-maxmemory"] == "no" {
 		refuse("replica-ignore-maxmemory", "a replica would evict keys that its primary has, "+

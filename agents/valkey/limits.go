@@ -121,7 +121,7 @@ const (
 	// maxSessions is the default of Sentinel's maxclients.
 	maxSessions = 10_000
 	// maxArguments and maxArgumentBytes limit a command. Clients send only names and passwords.
-	maxArguments     = 32
+	maxArguments     = 64
 	maxArgumentBytes = 1024
 	// maxPendingReplies leaves room for a pipeline, and for the messages about many shards that switch at once.
 	maxPendingReplies = 256

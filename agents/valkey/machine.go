@@ -38,6 +38,8 @@ type machine struct {
 	certificate atomic.Pointer[certificate] // nil until the node has sent one
 	// awaitsFirstDocument is set while the first document waits for the certificate. A primary would lack its settings.
 	awaitsFirstDocument atomic.Bool
+	// wantsCluster is the setting cluster of the latest document, even if that is not in force yet.
+	wantsCluster atomic.Bool
 }
 
 // certificate is the identity of the servers, and the CAs that vouch for the other servers of the group.

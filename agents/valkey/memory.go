@@ -37,19 +37,30 @@ type memoryBudget struct {
 	used tasks.Guarded[map[shard.ID]uint64] // info.countedMemory of each server
 }
 
-// limit records the memory that a server uses, and returns its maxmemory. capacity is that of the machine's pool. The
-// result is present unless that is off by a share of the room, so an idle server gets no commands.
+// available returns the memory that a server may use beside the others, in bytes. capacity is that of the machine's
+// pool. The result is negative if the others exceed the budget.
+func (b *memoryBudget) available(id shard.ID, capacity int64) int64 {
+	bytes := capacity / (forkDivisor + 1) * forkDivisor
+	b.used.Update(func(all *map[shard.ID]uint64) {
+		for other, used := range *all {
+			if other != id {
+				bytes -= int64(used)
+			}
+		}
+	})
+	return bytes
+}
+
+// limit records the memory that a server uses, and returns its maxmemory. That is present unless it is off by a share
+// of the machine's room, so an idle server gets no commands.
 func (b *memoryBudget) limit(id shard.ID, used, present uint64, capacity int64) uint64 {
-	room := capacity / (forkDivisor + 1) * forkDivisor
 	b.used.Update(func(all *map[shard.ID]uint64) {
 		if *all == nil {
 			*all = map[shard.ID]uint64{}
 		}
 		(*all)[id] = used
-		for _, bytes := range *all {
-			room -= int64(bytes)
-		}
 	})
+	room := b.available(id, capacity) - int64(used)
 	wanted := max(1, int64(used)+room) // 0 would remove the limit
 	tolerance := max(room/limitToleranceDivisor, minLimitTolerance)
 	if off := wanted - int64(present); present != 0 && -tolerance <= off && off <= tolerance {

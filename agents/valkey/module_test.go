@@ -44,7 +44,9 @@ const (
 	leasePatience = 3 + 1<<17
 )
 
-func startServer(t *testing.T, args ...string) *server { return startWrappedServer(t, nil /* wrapper */, args...) }
+func startServer(t *testing.T, args ...string) *server {
+	return startWrappedServer(t, nil /* wrapper */, args...)
+}
 
 // startWrappedServer starts a server with a command such as valgrind before it.
 func startWrappedServer(t *testing.T, wrapper []string, args ...string) *server {
@@ -71,7 +73,9 @@ func startWrappedServer(t *testing.T, wrapper []string, args ...string) *server 
 	s.must(nil, err)
 	t.Cleanup(func() {
 		if err := s.process.Err(); err != nil {
-			t.Errorf("the server has exited: %v", err)
+			log, _ := os.ReadFile(launcher.LogFile) // without it, the error has only the log's end
+			_, report, _ := strings.Cut(string(log), "BUG REPORT START")
+			t.Errorf("the server has exited: %v%.3000s", err, report)
 		}
 		_ = s.process.Stop(context.Background(), 0 /* limit */)
 	})

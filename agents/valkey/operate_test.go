@@ -229,7 +229,7 @@ func TestUsersAndTLS(t *testing.T) {
 	for user, commands := range map[string][]string{
 		"shop": {
 			"REPLICAOF NO ONE", "CLIENT UNPAUSE", "CONFIG SET timeout 1", "ACL LIST", "REPLCONF ACK 1", "PSYNC ? -1",
-			"CAIRN.DO INFO", "CAIRN.LEAD 99", "FAILOVER", "SHUTDOWN",
+			"CAIRN.DO INFO", "CAIRN.LEAD 99", "FAILOVER", "SHUTDOWN", "SCRIPT DEBUG YES",
 		},
 		"reports": {"SET a 1"},
 	} {

@@ -283,10 +283,14 @@ func (s *restoreStep) checkShards(backup repository.Backup) error {
 // checkMemory returns an error if the restored server would run out of memory, or would evict keys at once.
 func (s *restoreStep) checkMemory(backup repository.Backup) error {
 	limit, _ := strconv.ParseInt(s.backups.machine.settings.Load().normal.parameters["maxmemory"], 10, 64)
+	available := s.backups.machine.budget.available(s.Shard, s.backups.machine.memory)
 	needs := fmt.Sprintf("backup %s needs %d MiB of memory", backup.Name, backup.MemoryBytes>>20)
 	switch {
 	case backup.MemoryBytes > s.backups.machine.memory:
 		return fmt.Errorf("%s, but the machine has %d MiB for servers", needs, s.backups.machine.memory>>20)
+	case s.backups.machine.settings.Load().sharesMemory() && backup.MemoryBytes > available:
+		return fmt.Errorf("%s, but the other copies on this machine leave %d MiB: %s",
+			needs, max(available, 0)>>20, addMemory)
 	case limit > 0 && backup.MemoryBytes > limit+limit/memoryToleranceDivisor:
 		return fmt.Errorf("%s, but maxmemory is %d MiB: raise it", needs, limit>>20)
 	}

@@ -52,6 +52,7 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 	m := a.machine
 	m.changing.Lock()
 	defer m.changing.Unlock()
+	m.wantsCluster.Store(doc.Cluster)
 	lacksCertificate := doc.TLS != TLSOff && m.certificate.Load() == nil
 	m.awaitsFirstDocument.Store(lacksCertificate && !disk.Exists(m.documentFile()))
 	if !reflect.DeepEqual(doc, m.settings.Load().Document) {

@@ -67,13 +67,21 @@ func slotOf(key string) int {
 	return int(crc) % slotCount
 }
 
-var errClusterCannotFollow = errors.New("a group with the setting cluster cannot follow a foreign primary: " +
-	"drop the group, create it without --follow, and import the keys")
+var (
+	errClusterCannotFollow = errors.New("a group with the setting cluster cannot follow a foreign primary: " +
+		"drop the group, create it without --follow, and import the keys")
+	errClusterNotInForce = errors.New("the setting cluster is not in force on this machine: see cairn config status")
+)
 
 // leadSlots gives a server that is about to lead its slots, if the group has any.
 func (d *driver) leadSlots(ctx context.Context, c shard.Copy) error {
-	if shards := d.record.Load().Shards; shards > 0 || !d.machine.settings.Load().Cluster {
-		return d.useSlots(ctx, c, shards)
+	switch data, isCluster := d.record.Load(), d.machine.settings.Load().Cluster; {
+	case data.Shards > 0:
+		return d.useSlots(ctx, c, data.Shards)
+	case !isCluster && len(data.History) == 0 && d.machine.wantsCluster.Load():
+		return errClusterNotInForce // the shard would accept the keys of all others, and could never get its slots
+	case !isCluster:
+		return nil
 	}
 	shards, err := d.machine.slotMap.awaitShardCount(ctx, c.GroupID)
 	if err != nil {

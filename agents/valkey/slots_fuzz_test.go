@@ -50,6 +50,7 @@ var (
 		"SORT a BY w*", "SPUBLISH a 1", "BLPOP b 0.001", "CAIRN.MOVED 1", "CAIRN.REPLY +OK", "CAIRN.REPLY",
 		"EVAL return_server.call('set',ARGV[1],1) 0 x", "EVAL return_server.pcall('set',ARGV[1],1) 1 a x",
 		"EVAL return_server.call('copy',KEYS[1],ARGV[1]) 1 a x", "EVAL_RO return_server.call('info') 0",
+		"EVAL return_server.pcall('cairn.moved',1) 0", "EVAL return_server.pcall('cairn.cluster','slots') 0",
 		"EVAL return(1) 9 a", "EVAL return(1) -1",
 	}
 )
@@ -211,7 +212,7 @@ func (f *fuzzer) changeRole() {
 	old.must(old.asAgent("REPLICAOF", "127.0.0.1", 0))
 	someClients()
 	offset := replicationField(old, "master_repl_offset")
-	next.await("the successor to catch up", func() bool { return replicationField(next, "master_repl_offset") == offset })
+	next.await("the successor", func() bool { return replicationField(next, "master_repl_offset") == offset })
 	next.must(next.asAgent("REPLICAOF", "127.0.0.1", 0))
 	someClients()
 	f.epoch++
@@ -279,7 +280,8 @@ func TestSlotsSurviveRandomClients(t *testing.T) {
 	}
 	f.readers.Wait()
 	committed := f.check()
-	t.Logf("seed %d: %d of %d transactions have committed, during %v", *fuzzSeed, committed, len(f.transactions), f.faults)
+	t.Logf("seed %d: %d of %d transactions have committed, during %v",
+		*fuzzSeed, committed, len(f.transactions), f.faults)
 	if committed == 0 || committed == len(f.transactions) {
 		t.Error("the test must see both outcomes")
 	}
@@ -294,6 +296,7 @@ func TestSlotsSurviveDamagedMaps(t *testing.T) {
 	p := startShardPair(t)
 	s, conn := p.replica, p.replica.dial()
 	random := rand.New(rand.NewPCG(*fuzzSeed, 0))
+	lines := []string{"GET a", "GET x", "CLUSTER NODES", "CLUSTER INFO", "CLUSTER SHARDS", "CLUSTER SLOTS"}
 	var accepted, refused int
 	for range *fuzzSteps / 20 {
 		p.writeMaps(1)
@@ -306,7 +309,7 @@ func TestSlotsSurviveDamagedMaps(t *testing.T) {
 			file = append(file[:at:at], append([]byte(insertion), file[end:]...)...)
 		}
 		s.must(nil, os.WriteFile(s.mapPath(), file, 0o600))
-		for _, line := range []string{"GET a", "GET x", "CLUSTER NODES", "CLUSTER INFO", "CLUSTER SHARDS", "CLUSTER SLOTS"} {
+		for _, line := range lines {
 			s.must(nil, sendLine(conn, line))
 			switch reply := formatReply(conn.Receive()); {
 			case reply == "closed":

@@ -44,8 +44,9 @@ func startShardPair(t *testing.T, args ...string) shardPair {
 }
 
 func (p shardPair) writeMaps(e shard.Epoch) {
+	own := p.primary.address + " " + p.replica.address
 	for _, s := range []*server{p.primary, p.replica} {
-		s.must(nil, valkey.WriteMap(s.mapPath(), e, true /* isRecent */, p.primary.address+" "+p.replica.address, elsewhere))
+		s.must(nil, valkey.WriteMap(s.mapPath(), e, true /* isRecent */, own, elsewhere))
 	}
 }
 
@@ -118,7 +119,7 @@ func formatReply(reply any, err error) string {
 func (p shardPair) talk(conn redis.Conn, dialogue string) {
 	p.primary.Helper()
 	for line := range strings.Lines(strings.TrimSpace(dialogue)) {
-		command, want, hasReply := strings.Cut(line, "->")
+		command, want, hasReply := strings.Cut(line, "-> ")
 		if strings.TrimSpace(command) != "" {
 			_ = sendLine(conn, command) // the reply then shows that the connection is closed
 		}
@@ -197,6 +198,7 @@ func TestSlotsKeepScriptsAndPatternsInOneSlot(t *testing.T) {
 		EVAL return_server.call('publish','news',1) 0 -> -ERR PUBLISH would reach only
 		MSETEX 2 a 1 x 1 -> -CROSSSLOT
 		MSETEX 1 x 1 -> -MOVED
+		XREADGROUP COUNT 1 GROUP STREAMS a NOACK STREAMS x > -> -MOVED 15495
 		DBSIZE -> 0
 		EVAL return_server.call('set',ARGV[1],1) 1 a b -> OK
 		EVAL return_server.call('set',ARGV[1],1) 0 c -> OK
@@ -205,8 +207,14 @@ func TestSlotsKeepScriptsAndPatternsInOneSlot(t *testing.T) {
 		SORT a BY weight* -> -ERR BY option of SORT denied
 		SORT a GET *{b} -> -ERR GET option of SORT denied
 		SORT a STORE x -> -CROSSSLOT
+		SORT by STORE by STORE x -> -CROSSSLOT
+		EVAL return_server.call('cairn.moved',1) 0 -> -ERR This Valkey command is not allowed from script
 		PUBLISH news 1 -> -ERR PUBLISH would reach only the subscribers of this shard: use SPUBLISH
 		WAIT 1 0 -> 1`)
+	_, err := p.primary.dial().Do("MSETEX\x00", 1, keyNames["x"], 1)
+	if got := formatReply(nil, err); got != "-ERR unknown command" {
+		t.Errorf("a name with a zero byte: got %s, want the module's refusal", got)
+	}
 	p.talk(p.replica.dial(), `
 		DBSIZE -> 2
 		EVAL_RO return_server.call('get',ARGV[1]) 0 b -> -ERR Attempted to access a non local key`)
@@ -327,12 +335,49 @@ func TestSlotsKeepConnectionsInSwitchover(t *testing.T) {
 func TestSlotsKeepOrderOfPipelineInCancelledSwitchover(t *testing.T) {
 	t.Parallel()
 	p := startShardPair(t)
-	conn := p.primary.dial()
+	short, long := p.primary.dial(), p.primary.dial()
 	p.primary.yield()
-	p.talk(conn, "SET a 1\nSET a 2")
-	p.primary.awaitHeld("cairn.moved")
+	key := keyNames["a"]
+	p.primary.must(nil, errors.Join(short.Send("SET", key, 1), short.Send("SET", key, 2), short.Flush()))
+	p.primary.sendLongPipeline(long)
+	p.primary.awaitWaiting(2)
 	p.primary.grant(1, time.Hour)
-	p.talk(conn, "-> -MOVED 3300 PRIMARY\n-> -MOVED 3300 PRIMARY\nGET a -> <nil>")
+	p.talk(short, "-> -MOVED 3300 PRIMARY\n-> -MOVED 3300 PRIMARY")
+	p.talk(long, "PING -> closed")
+	p.talk(short, "DBSIZE -> 0")
+}
+
+// longPipeline is a number of commands that the server cannot read at once.
+const longPipeline = 100
+
+// sendLongPipeline returns when a server that holds the connection has received all commands.
+func (s *server) sendLongPipeline(conn redis.Conn) {
+	value := strings.Repeat("x", 500)
+	for range longPipeline {
+		s.must(nil, conn.Send("RPUSH", keyNames["b"], value))
+	}
+	s.must(nil, conn.Flush())
+	received := regexp.MustCompile(` tot-net-in=53300 `)
+	s.await("the pipeline", func() bool { return received.MatchString(formatReply(s.asAgent("CLIENT", "LIST"))) })
+}
+
+// Valkey 9.1.0 does not resume such a pipeline after a pause. A later version may answer all of it.
+//
+//test:ci
+//test:sanitizers
+func TestModuleLeavesNoPipelineWaitingAfterPause(t *testing.T) {
+	s := startPrimary(t)
+	conn := s.dial()
+	s.lapse(patience)
+	s.sendLongPipeline(conn)
+	s.grant(1, time.Hour)
+	for range longPipeline {
+		if _, err := conn.Receive(); errors.Is(err, os.ErrDeadlineExceeded) {
+			t.Fatal("the connection is neither answered nor closed")
+		} else if err != nil {
+			break
+		}
+	}
 }
 
 //test:ci
@@ -372,7 +417,7 @@ func TestSlotsCloseConnectionsUnlessSwitchoverSucceeds(t *testing.T) {
 	began := time.Now()
 	p.talk(subscriber, "-> closed")
 	if time.Since(began) >= patience {
-		t.Error("a former primary that follows nobody has kept its subscriber")
+		t.Error("a former primary without a link has kept its subscriber")
 	}
 }
 
@@ -382,14 +427,10 @@ func TestSlotsDelayRedirectionsAfterLossOfPrimary(t *testing.T) {
 	t.Parallel()
 	p := startShardPair(t)
 	conn := p.replica.dial()
-	p.replica.must(p.replica.asAgent("REPLICAOF", "127.0.0.1", 0))
-	p.replica.must(nil, valkey.WriteMap(p.replica.mapPath(), 1, true /* isRecent */, p.primary.address, elsewhere))
 	began := time.Now()
-	p.talk(conn, "GET a\nGET b")
-	p.replica.await("the delay", func() bool { return p.replica.has("blocked_clients:1") || time.Since(began) > time.Second })
-	p.replica.must(nil, valkey.WriteMap(p.replica.mapPath(), 2, true /* isRecent */, "127.0.0.2:2", elsewhere))
-	if time.Since(began) > time.Second/2 {
-		t.Skip("the machine is too busy to name the successor within the module's second")
+	p.replica.must(p.replica.asAgent("REPLICAOF", "127.0.0.1", 0))
+	p.talk(conn, "GET a -> -MOVED 3300 PRIMARY") // no successor appears
+	if waited := time.Since(began); waited < time.Second {
+		t.Errorf("the redirection to a lost primary has come after %s, want a delay of a second", waited)
 	}
-	p.talk(conn, "-> -MOVED 3300 127.0.0.2:2\n-> -MOVED 3300 127.0.0.2:2")
 }

@@ -37,7 +37,8 @@ func startNative(t *testing.T, wrapper ...string) *server {
 	s := &server{T: t, dir: t.TempDir(), address: freeport.Address(t)}
 	host, port, _ := strings.Cut(s.address, ":")
 	_, busPort, _ := strings.Cut(freeport.Address(t), ":")
-	rules := slices.DeleteFunc(valkey.ClusterRules(""), func(rule string) bool { return strings.Contains(rule, "cairn.") })
+	needsModule := func(rule string) bool { return strings.Contains(rule, "cairn.") }
+	rules := slices.DeleteFunc(valkey.ClusterRules(""), needsModule)
 	args := slices.Concat(wrapper, []string{
 		filepath.Join(binDir, "valkey-server"), "--bind", host, "--port", port, "--dir", s.dir, "--save", "",
 		"--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0",
@@ -188,7 +189,8 @@ func documentedCommands(s *server) map[string]commandDoc {
 	}
 	listed, err := redis.Strings(s.conn.Do("COMMAND", "LIST"))
 	s.must(nil, err)
-	if slices.Sort(listed); !slices.Equal(listed, slices.Sorted(maps.Keys(all))) {
+	slices.Sort(listed)
+	if !slices.Equal(listed, slices.Sorted(maps.Keys(all))) {
 		s.Fatalf("COMMAND DOCS has %d commands, but COMMAND LIST has %d", len(all), len(listed))
 	}
 	return all
@@ -319,7 +321,8 @@ func TestSlotsAnswerEveryCommandLikeNativeCluster(t *testing.T) {
 	}
 	var names, missing []string
 	for _, name := range slices.Sorted(maps.Keys(commands)) {
-		if strings.Contains(situations[0].run(cairn, []redis.Args{commands[name].call(name, "a")})[0], "not available") {
+		replies := situations[0].run(cairn, []redis.Args{commands[name].call(name, "a")})
+		if strings.Contains(replies[0], "not available") {
 			missing = append(missing, name) // it could change the native cluster
 		} else {
 			names = append(names, name)
@@ -344,7 +347,7 @@ func TestSlotsAnswerEveryCommandLikeNativeCluster(t *testing.T) {
 		native.primary.must(nil, os.WriteFile(differencesFile, []byte(got), 0o644))
 	}
 	if want, err := os.ReadFile(differencesFile); string(want) != got {
-		t.Errorf("%s is out of date (%v): explain the change in %s, and run the test with -rewrite-differences. Got:\n%s",
+		t.Errorf("%s is out of date (%v): explain the change in %s, and pass -rewrite-differences. Got:\n%s",
 			differencesFile, err, clusterPage, got)
 	}
 	page, err := os.ReadFile(clusterPage)

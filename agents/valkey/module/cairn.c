@@ -31,9 +31,9 @@
 #include <stdlib.h>
 #include <string.h>
 #include <strings.h>
-#include <sys/socket.h>
 
 #include "cairn_lease.h"
+#include "clients.h"
 #include "slots.h"
 #include "valkey.h"
 
@@ -44,6 +44,7 @@
 
 #define DEFINE(result, name, parameters) result (*name) parameters;
 API(DEFINE)
+Context *self;
 
 /* GRACE_NS is how long a late lease is awaited even if the lease file asks for no patience. */
 #define GRACE_NS (250 * 1000 * 1000ull)
@@ -60,16 +61,9 @@ API(DEFINE)
 /* LOGIN_NS is how long a reserved connection may take to log in. A replica needs one round trip for its PING first. */
 #define LOGIN_NS (1000 * 1000 * 1000ull)
 
-/* monitoring_commands are those with which an application may log in to any server, and inspect it. */
-static const char *const monitoring_commands[] = {
-	"acl", "auth", "cairn.config", "client", "command", "commandlog", "config", "hello", "info", "latency", "quit",
-	"readonly", "readwrite", "role", "select", "slowlog", NULL,
-};
-
 /* Pause is the state of the server's only pause. */
 typedef enum { PAUSE_NONE, PAUSE_WRITE, PAUSE_ALL } Pause;
 
-static Context *self;
 static cairn_lease lease;
 static char lease_path[PATH_MAX];
 static unsigned long long slot;
@@ -97,14 +91,6 @@ static uint64_t caller;   /* on a replica, the client of the latest command, and
 /* newcomers are the reserved connections that have not shown yet that they belong to an agent or a replica. */
 static struct { uint64_t client, deadline; } newcomers[RESERVED_CLIENTS];
 static int newcomer_count;
-
-#define RUN(...) run(Call(self, __VA_ARGS__))
-
-static void run(Reply *reply)
-{
-	if (reply != NULL)
-		FreeCallReply(reply);
-}
 
 /* has_lease reports whether the server may serve now, and updates leased_until. */
 static inline bool has_lease(void)
@@ -136,6 +122,8 @@ static void update_pause(void)
 		paused_at = turns;
 	if (wanted == paused)
 		return;
+	if (paused != PAUSE_NONE)
+		watch_held_clients();
 	paused = wanted;
 	if (wanted == PAUSE_ALL) {
 		pause_clients();
@@ -144,95 +132,6 @@ static void update_pause(void)
 	RUN("CLIENT", "c", "UNPAUSE"); /* a further pause would only add to the present one */
 	if (wanted == PAUSE_WRITE)
 		RUN("CLIENT", "ccc", "PAUSE", ENDLESS_MS, "WRITE");
-}
-
-static bool is_user_of_agents(String *user)
-{
-	const char *name = StringPtrLen(user, NULL);
-
-	return strcmp(name, "cairn") == 0 || strncmp(name, "cairn-", strlen("cairn-")) == 0;
-}
-
-/* is_application reports whether a client is a connection with an application's user. The primary has no user. */
-static bool is_application(uint64_t client)
-{
-	String *user = GetClientUserNameById(self, client);
-
-	if (user == NULL)
-		return false;
-	bool is_agent = is_user_of_agents(user);
-	FreeString(self, user);
-	return !is_agent;
-}
-
-static bool is_monitoring_name(const char *name, size_t length)
-{
-	for (const char *const *known = monitoring_commands; *known != NULL; known++)
-		if (strlen(*known) == length && strncasecmp(name, *known, length) == 0)
-			return true;
-	return false;
-}
-
-/*
- * survives_switchover reports whether a line of CLIENT LIST has a client that a detached replica can answer. It cannot
- * answer one that was blocked (flag c), one in a transaction (x), or one whose held command needs data. A held
- * client has the flag b, or u within CAIRN.DO.
- */
-static bool survives_switchover(const char *line)
-{
-	const char *flags = strstr(line, " flags=");
-	const char *command = strstr(line, " cmd=");
-
-	if (flags == NULL || command == NULL)
-		return false;
-	flags += strlen(" flags=");
-	command += strlen(" cmd=");
-	if (flags[strcspn(flags, "cx ")] != ' ')
-		return false;
-	return flags[strcspn(flags, "bu ")] == ' ' || strncmp(command, "cairn.", strlen("cairn.")) == 0 ||
-	       is_monitoring_name(command, strcspn(command, "| "));
-}
-
-/*
- * disconnect_listed shuts down the sockets of the applications in a reply of CLIENT LIST, and frees that reply. No
- * further byte reaches them, even from an I/O thread, and the server frees each client when it notices. CLIENT KILL
- * would free a client at once, even the one whose command is in the filter. is_spared may be NULL.
- */
-static void disconnect_listed(Reply *list, bool (*is_spared)(const char *line))
-{
-	size_t length = 0;
-	const char *text = list == NULL ? NULL : CallReplyStringPtr(list, &length);
-	char *lines = text == NULL ? NULL : strndup(text, length);
-	char *rest;
-
-	run(list);
-	if (lines == NULL)
-		return;
-	for (char *line = strtok_r(lines, "\n", &rest); line != NULL; line = strtok_r(NULL, "\n", &rest)) {
-		const char *fd = strstr(line, " fd="); /* a line starts with "id=", and no name has a space */
-
-		if (is_spared != NULL && is_spared(line))
-			continue;
-		if (fd != NULL && is_application(strtoull(line + strlen("id="), NULL, 10)))
-			shutdown(atoi(fd + strlen(" fd=")), SHUT_RDWR);
-	}
-	free(lines);
-}
-
-static void disconnect_applications(bool (*is_spared)(const char *line))
-{
-	disconnect_listed(Call(self, "CLIENT", "c", "LIST"), is_spared);
-}
-
-/* disconnect_application does nothing to other clients. */
-static void disconnect_application(uint64_t client)
-{
-	static uint64_t previous; /* the rest of its pipeline still passes the filter */
-
-	if (client == previous || !is_application(client))
-		return;
-	previous = client;
-	disconnect_listed(Call(self, "CLIENT", "ccl", "LIST", "ID", (long long) client), NULL);
 }
 
 /* keep_turning makes the event loop turn while clients wait for settle, so that on_event_loop runs. */
@@ -300,14 +199,6 @@ static inline bool is_named(Command *command, const char *name)
 	return has_word(command, 0, name);
 }
 
-static bool is_monitoring(Command *command)
-{
-	size_t length;
-	const char *name = StringPtrLen(CommandFilterArgGet(command, 0), &length);
-
-	return is_monitoring_name(name, length);
-}
-
 /* is_publishing exempts the greetings that a Sentinel sends to each replica until Cairn has taken over. */
 static bool is_publishing(Command *command)
 {
@@ -335,7 +226,7 @@ static void filter_on_replica(Command *command)
 /* fence makes the server hold or refuse a command unless it has the lease. */
 static inline void fence(Command *command)
 {
-	if (!holding && (!is_primary || has_lease()))
+	if (!holding && (is_primary ? has_lease() : !awaiting)) /* the event loop does not turn while a replica loads */
 		return;
 	/* A demotion would keep the rest of a script from the replicas. Other clients are refused with BUSY meanwhile. */
 	if (GetContextFlags(NULL) & FLAG_SCRIPT)

@@ -18,6 +18,7 @@ static const struct {
 	Kind kind;
 	bool needs_primary;
 	bool is_unchecked; /* its arguments may belong to any shard */
+	const char *error;
 } amendments[] = {
 	{"asking", KIND_ASKING},
 	{"cluster", KIND_CLUSTER},
@@ -33,7 +34,7 @@ static const struct {
 	{"info", KIND_INFO},
 	{"multi", KIND_MULTI},
 	{"ping", KIND_PING},
-	{"publish", KIND_PUBLISH},
+	{"publish", .error = "-ERR PUBLISH would reach only the subscribers of this shard: use SPUBLISH and SSUBSCRIBE"},
 	{"quit", KIND_QUIT},
 	{"reset", KIND_RESET},
 	{"sort", KIND_SORT, .needs_primary = true},
@@ -41,10 +42,15 @@ static const struct {
 	{"spublish", .needs_primary = true}, /* a replica would not pass the message on */
 	{"ssubscribe", KIND_SSUBSCRIBE},
 	{"sunsubscribe", .is_unchecked = true},
+	{"xread", KIND_XREAD},
+	{"xreadgroup", KIND_XREAD},
 };
 
 /* unknown stands for a command that the table lacks, such as one of a module that was loaded later. */
 static const Spec unknown = {.arity = -1, .has_movable_keys = true, .needs_primary = true};
+
+/* invalid stands for a name with a zero byte. By chance, the server may take that for the name before the zero. */
+static const Spec invalid = {.arity = -1, .error = "-ERR unknown command"};
 
 /* table is a hash table with linear probing. At least half of its entries are NULL. */
 static Spec *table[TABLE_SIZE];
@@ -159,6 +165,7 @@ static void amend_table(void)
 		if (spec == NULL)
 			continue;
 		spec->kind = amendments[i].kind;
+		spec->error = amendments[i].error;
 		spec->needs_primary |= amendments[i].needs_primary;
 		if (amendments[i].is_unchecked) {
 			spec->first = 0;
@@ -225,10 +232,49 @@ static int add_counted_keys(int slot, Command *command, int argc, const Spec *sp
 	return add_keys(slot, command, argc, spec->counted_first, last, spec->counted_step);
 }
 
-static int slot_of_movable_keys(Command *command, int argc)
+/* find_streams returns the position of the word STREAMS in XREAD or XREADGROUP, or 0 after an unknown option. */
+static int find_streams(Command *command)
 {
-	String *few[16];
-	String **argv = argc <= 16 ? few : allocate(argc, sizeof *argv);
+	for (int i = 1;; i++) {
+		if (has_word(command, i, "streams"))
+			return i;
+		if (has_word(command, i, "block") || has_word(command, i, "count"))
+			i += 1;
+		else if (has_word(command, i, "group"))
+			i += 2;
+		else if (!has_word(command, i, "noack"))
+			return 0;
+	}
+}
+
+/* next_sort_option returns the position of the option of SORT that follows the one at i. */
+static int next_sort_option(Command *command, int i)
+{
+	if (has_word(command, i, "limit"))
+		return i + 3;
+	return has_word(command, i, "store") || has_word(command, i, "by") || has_word(command, i, "get") ? i + 2 : i + 1;
+}
+
+/* slot_of_sort does not rely on GetCommandKeys, which takes a destination named "by" for an option. */
+static int slot_of_sort(Command *command, int argc)
+{
+	int slot = add_key(NO_KEYS, CommandFilterArgGet(command, 1));
+
+	for (int i = 2; i + 1 < argc; i = next_sort_option(command, i))
+		if (has_word(command, i, "store"))
+			slot = add_key(slot, CommandFilterArgGet(command, i + 1));
+	return slot;
+}
+
+static int slot_of_movable_keys(Command *command, int argc, const Spec *spec)
+{
+	if (spec->kind == KIND_SORT)
+		return slot_of_sort(command, argc);
+	int streams = spec->kind == KIND_XREAD ? find_streams(command) : 0;
+
+	if (streams > 0) /* the keys precede as many IDs */
+		return add_keys(NO_KEYS, command, argc, streams + 1, streams + (argc - 1 - streams) / 2, 1);
+	String **argv = allocate(argc, sizeof *argv);
 	int slot = NO_KEYS;
 	int count = 0;
 
@@ -238,8 +284,7 @@ static int slot_of_movable_keys(Command *command, int argc)
 	for (int i = 0; positions != NULL && i < count; i++)
 		slot = add_key(slot, argv[positions[i]]);
 	Free(positions);
-	if (argv != few)
-		free(argv);
+	free(argv);
 	return slot;
 }
 
@@ -249,14 +294,14 @@ const Spec *keys_inspect(Command *command, const char *name, size_t length, int 
 	const Spec *spec = *find_entry(name, length);
 
 	if (spec == NULL)
-		spec = &unknown;
+		spec = memchr(name, 0, length) == NULL ? &unknown : &invalid;
 	else if (spec->subcommand_count > 0)
 		spec = find_subcommand(spec, command);
 	if (spec->arity > 0 ? argc != spec->arity : argc < -spec->arity)
 		return NULL;
 	*slot = NO_KEYS;
 	if (spec->has_movable_keys) {
-		*slot = slot_of_movable_keys(command, argc);
+		*slot = slot_of_movable_keys(command, argc, spec);
 		return spec;
 	}
 	if (spec->first > 0)
@@ -287,24 +332,15 @@ const char *keys_check_sort(Command *command, int slot)
 {
 	int argc = CommandFilterArgsCount(command);
 
-	for (int i = 2; i + 1 < argc; i++) {
-		String *next = CommandFilterArgGet(command, i + 1);
+	for (int i = 2; i + 1 < argc; i = next_sort_option(command, i)) {
+		String *pattern = CommandFilterArgGet(command, i + 1);
 
-		if (has_word(command, i, "limit")) {
-			i += 2;
-		} else if (has_word(command, i, "store")) {
-			i++;
-		} else if (has_word(command, i, "by")) {
-			if (strchr(text_of(next), '*') != NULL && !stays_in_slot(next, slot))
-				return "-ERR BY option of SORT denied in Cluster mode when keys formed by the pattern may be in "
-				       "different slots.";
-			i++;
-		} else if (has_word(command, i, "get")) {
-			if (strcmp(text_of(next), "#") != 0 && !stays_in_slot(next, slot))
-				return "-ERR GET option of SORT denied in Cluster mode when keys formed by the pattern may be in "
-				       "different slots.";
-			i++;
-		}
+		if (has_word(command, i, "by") && strchr(text_of(pattern), '*') != NULL && !stays_in_slot(pattern, slot))
+			return "-ERR BY option of SORT denied in Cluster mode when keys formed by the pattern may be in "
+			       "different slots.";
+		if (has_word(command, i, "get") && strcmp(text_of(pattern), "#") != 0 && !stays_in_slot(pattern, slot))
+			return "-ERR GET option of SORT denied in Cluster mode when keys formed by the pattern may be in "
+			       "different slots.";
 	}
 	return NULL;
 }

@@ -20,9 +20,9 @@ typedef enum {
 	KIND_CLUSTER,
 	KIND_INFO,
 	KIND_PING,
-	KIND_PUBLISH,
 	KIND_SORT,
 	KIND_SSUBSCRIBE,
+	KIND_XREAD,
 } Kind;
 
 /* Spec describes a command or a subcommand. */
@@ -36,6 +36,7 @@ typedef struct Spec {
 	int count_at, counted_first, counted_step;
 	bool has_movable_keys; /* only the server can find them */
 	bool needs_primary;
+	const char *error; /* with which a command without keys is always refused, or NULL */
 	struct Spec *subcommands;
 	size_t subcommand_count;
 } Spec;

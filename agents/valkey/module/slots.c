@@ -33,6 +33,7 @@
 #include <stdio.h>
 
 #include "cairn_lease.h"
+#include "clients.h"
 #include "keys.h"
 #include "map.h"
 
@@ -49,8 +50,6 @@ enum {
 };
 
 static const char cross_slot_error[] = "-CROSSSLOT Keys in request don't hash to the same slot";
-static const char publish_error[] = "-ERR PUBLISH would reach only the subscribers of this shard: "
-				    "use SPUBLISH and SSUBSCRIBE";
 static const char aborted_error[] = "-EXECABORT Transaction discarded because of previous errors.";
 
 /* Refusal is the reason why a command must not run: an error, or else the slot to which the client is redirected. */
@@ -200,7 +199,7 @@ static bool may_read(uint64_t id, Role role)
 static inline Refusal judge(uint64_t id, const Spec *spec, int slot, Role role)
 {
 	if (slot == NO_KEYS)
-		return spec->kind == KIND_PUBLISH ? (Refusal) {publish_error, NO_KEYS} : no_refusal;
+		return (Refusal) {spec->error, NO_KEYS};
 	if (slot == CROSS_SLOT)
 		return (Refusal) {cross_slot_error, NO_KEYS};
 	if (is_own(slot) && role == ROLE_PRIMARY)
@@ -214,10 +213,8 @@ static inline Refusal judge(uint64_t id, const Spec *spec, int slot, Role role)
 /* judge_nested returns the error for a command of a script or a module. After MOVED, a client would run it again. */
 static const char *judge_nested(Command *command, const Spec *spec, int slot, Role role)
 {
-	if (spec->kind == KIND_PUBLISH)
-		return publish_error;
 	if (slot == NO_KEYS)
-		return NULL;
+		return spec->error;
 	if (!is_own(slot) || (role == ROLE_REPLICA && script_slot == NO_KEYS))
 		return "-ERR Attempted to access a non local key in a cluster node";
 	if (script_slot == NO_KEYS)
@@ -477,8 +474,18 @@ static int moved_command(Context *ctx, String **argv, int argc)
 
 	if (shards == 0 || argc != 2 || StringToULongLong(argv[1], &slot) != OK || slot >= SLOTS)
 		return WrongArity(ctx);
+	/* The module queues no redirection. After DeauthenticateAndCloseClient, EXEC would continue as the default user. */
+	if (GetContextFlags(ctx) & FLAG_MULTI)
+		return ReplyWithError(ctx, "NOPERM only the module may use this command");
 	if (is_own(slot) && (GetContextFlags(NULL) & FLAG_PRIMARY)) {
-		/* The server has become the primary while the command waited. The rest of a pipeline must not overtake it. */
+		/*
+		 * The server has become the primary while the command waited. The rest of a pipeline must not overtake it. What
+		 * the server has parsed follows in this turn, but the module cannot tell when the other bytes do.
+		 */
+		if (overtaken != GetClientId(ctx) && has_unparsed_input(GetClientId(ctx))) {
+			disconnect_application(GetClientId(ctx));
+			DeauthenticateAndCloseClient(ctx, GetClientId(ctx)); /* so that the server discards those bytes */
+		}
 		overtaken = GetClientId(ctx);
 		target = (Text) {own_address, strlen(own_address)};
 	} else {
@@ -609,7 +616,10 @@ static int cluster_command(Context *ctx, String **argv, int argc)
 bool slots_create_commands(Context *ctx)
 {
 #define ALWAYS "fast allow-stale allow-loading no-monitor"
-	return CreateCommand(ctx, "cairn.moved", moved_command, ALWAYS " allow-busy may-replicate", 0, 0, 0) == OK &&
+	/* Valkey 9.1.0 crashes if a command asks for the flags of the client of a script. */
+	const char *moved_flags = ALWAYS " allow-busy may-replicate deny-script";
+
+	return CreateCommand(ctx, "cairn.moved", moved_command, moved_flags, 0, 0, 0) == OK &&
 	       CreateCommand(ctx, "cairn.reply", reply_command, ALWAYS " allow-busy", 0, 0, 0) == OK &&
 	       CreateCommand(ctx, "cairn.cluster", cluster_command, ALWAYS, 0, 0, 0) == OK &&
 	       CreateCommand(ctx, "cairn.info", info_command, ALWAYS, 0, 0, 0) == OK;

@@ -22,7 +22,8 @@ typedef void (*Listener)(Context *, Event, uint64_t, void *);
 
 enum { OK = 0, FAILED = 1 };
 enum { API_VERSION = 1 };
-enum { FLAG_SCRIPT = 1 << 0, FLAG_PRIMARY = 1 << 2, FLAG_LOADING = 1 << 13, FLAG_LINK_DOWN = 1 << 14 };
+enum { FLAG_SCRIPT = 1 << 0, FLAG_MULTI = 1 << 1, FLAG_PRIMARY = 1 << 2 };
+enum { FLAG_LOADING = 1 << 13, FLAG_LINK_DOWN = 1 << 14 };
 /* The flags of a Client. Those from CLIENT_READONLY on need Valkey 9.1. */
 enum {
 	CLIENT_SUBSCRIBED = 1 << 1,
@@ -97,7 +98,19 @@ enum { EVENT_LOOP = 15, BEFORE_SLEEP = 0 };
 #define DECLARE(result, name, parameters) extern __attribute__((visibility("hidden"))) result (*name) parameters;
 API(DECLARE)
 
-/* allocate returns zeroed memory. Like the server, the module does not continue without memory. */
+/* self is the context for the module's work outside its commands. */
+extern __attribute__((visibility("hidden"))) Context *self;
+
+/* RUN runs a command with the arguments of Call, and ignores its reply. */
+#define RUN(...) run(Call(self, __VA_ARGS__))
+
+static inline void run(Reply *reply)
+{
+	if (reply != NULL)
+		FreeCallReply(reply);
+}
+
+/* allocate returns zeroed memory, with a further element that can end a text. Like the server, it aborts on failure. */
 static inline void *allocate(size_t count, size_t size)
 {
 	void *memory = calloc(count + 1, size);
