@@ -145,6 +145,67 @@ func TestSetupValkey(t *testing.T) {
 	must(t, checkOutput(other.shell(valkeyCLI(named, password)+"mget a b c | xargs"), "kept kept kept"))
 }
 
+// TestSetupShardedValkey follows the installation guide from one machine to three, and recovers on a fourth.
+func TestSetupShardedValkey(t *testing.T) {
+	if !*withSystemd {
+		t.Skip("run make test-packages PACKAGES_FLAGS=-systemd")
+	}
+	skipWithoutValkey(t)
+	l := newLAN(t, "shards0")
+	all := []*machine{l.boot(), l.boot(), l.boot(), l.boot()}
+	for _, m := range all {
+		m.install(debManager, "current")
+	}
+	first, fresh := all[0], all[3]
+	setup := strings.TrimSpace(guideBlock(t, installPage, "Valkey with shards"))
+	setup = strings.Replace(setup, "--shards 12", "--shards 3", 1) // all machines share the cores of one
+	first.wantRefusal(setup+" --virtual-ip 10.0.0.100", "omit --virtual-ip")
+	first.wantRefusal(setup+" --shards 257", "valid: 1 to 256")
+	first.run("systemd-run --unit squatter " + valkeyDir + "/valkey-server --port 6381 --save ''")
+	first.retry(valkeyDir + "/valkey-cli -p 6381 ping")
+	first.wantRefusal(setup, "6381")
+	first.run("systemctl stop squatter")
+
+	first.run("install -d -o valkey /srv/backups")
+	summary := first.run(setup + " --replicas 1 --backup /srv/backups")
+	t.Log(summary)
+	password := first.run("sed -n 's/^password: //p' /etc/cairn/recovery.txt")
+	const keys = "a b c" // one for each shard
+	first.retry("for key in " + keys + "; do " + valkeyCLI("10.0.0.1", password) + "-c set $key kept; done")
+	first.run("cairn shard backup create valkey --wait")
+	wantKeys := func(m *machine, host string) {
+		t.Helper()
+		m.retry("for key in " + keys + "; do " + valkeyCLI(host, password) + "-c get $key; done | xargs | " +
+			"grep -x 'kept kept kept'")
+	}
+	saved := first.run("tar -cz /srv/backups /etc/cairn/recovery.txt --transform s,etc/cairn,root, | base64")
+	repository := first.run("tar -cz /srv/backups | base64")
+
+	for _, m := range all[1:3] { // a copy of the repository stands for a shared mount
+		m.run("base64 -d <<'END' | tar -xz -C /\n" + repository + "\nEND")
+		t.Log(m.run(first.run("cairn setup --print-join")))
+	}
+	must(t, checkOutput(first.shell("cairn status"), "3 working copies"))
+	must(t, checkOutput(all[2].shell("cat /etc/cairn/valkey.yaml"), "memory: 8GB"))
+	summary = first.run("cairn setup valkey --user shop --set memory=8GB --backup /srv/backups")
+	t.Log(summary)
+	for _, want := range []string{"ports 6379 to 6381", "SPUBLISH", "10.0.0.1:26379,10.0.0.2:26379,10.0.0.3:26379"} {
+		if !strings.Contains(summary, want) {
+			t.Errorf("the summary lacks %q", want)
+		}
+	}
+	wantKeys(all[2], "10.0.0.3")
+
+	for _, m := range all[:3] {
+		m.powerOff()
+	}
+	fresh.run("base64 -d <<'END' | tar -xz -C /\n" + saved + "\nEND")
+	const recovery = "cairn setup valkey --recover /root/recovery.txt --take-over --replicas 1"
+	fresh.wantRefusal(recovery+" --shards 2", "omit the flag")
+	t.Log(fresh.run(recovery))
+	wantKeys(fresh, "10.0.0.4")
+}
+
 // checkValkeyUnit checks that a server outlives an agent that is killed, and saves its data if the unit is stopped.
 func (m *machine) checkValkeyUnit() {
 	server := m.run(findValkeyServer)
