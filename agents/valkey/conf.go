@@ -69,6 +69,8 @@ type settings struct {
 	password   string              // of peerUser and each replicationUser; empty until it is known
 	users      map[string][]string // the ACL rules of each user, except agentUser and a replicationUser
 
+	// savesInTurn reports that the agent starts the regular snapshots; see saves.go.
+	savesInTurn bool
 	// normal is what a server reports when it runs with these settings, including all defaults.
 	normal readBack
 	// emptyBytes is the memory that such a server uses without data.
@@ -91,6 +93,12 @@ func merge(file map[string]string, filePassword string, doc Document) *settings 
 	}
 	for name, value := range doc.Parameters {
 		s.parameters[name] = fmt.Sprint(value)
+	}
+	_, hasSavePoints := s.parameters["save"]
+	stopsWrites := strings.EqualFold(s.parameters["stop-writes-on-bgsave-error"], "yes") // only with save points
+	s.savesInTurn = doc.Cluster && !hasSavePoints && !stopsWrites
+	if s.savesInTurn {
+		s.parameters["save"] = ""
 	}
 	users := doc.Users
 	if len(users) == 0 && doc.AgentPassword == "" && filePassword != "" {

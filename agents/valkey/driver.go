@@ -51,6 +51,7 @@ type driver struct {
 	load     loadCounter
 	follower follower
 	refusals refusalWatch
+	turn     saveTurn
 	attempts *tasks.Guarded[syncAttempts] // is passed on to the driver of the next server
 
 	needsRestart atomic.Bool
@@ -157,7 +158,7 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 	if i["loading"] != "0" {
 		return supervisor.Observation{}, i.loadingError()
 	}
-	if err := errors.Join(d.lowerGuardIfDue(ctx, i), d.shareMemory(ctx, i)); err != nil {
+	if err := errors.Join(d.lowerGuardIfDue(ctx, i), d.shareMemory(ctx, i), d.saveInTurn(ctx, i)); err != nil {
 		return supervisor.Observation{}, err
 	}
 	position, known := d.record.Load().History.positionOf(i)

@@ -86,6 +86,10 @@ const (
 	// routesTimeout is how long the first leader of a shard waits for the number of shards. The node looks for a new
 	// group twice a second.
 	routesTimeout = 5 * time.Second
+	// savePlaceLife is how long a server that is not observed keeps others from saving. It spans several observations
+	// of an idle server. saveRetryPause is the pause after a snapshot that has failed, as in Valkey.
+	savePlaceLife  = 10 * time.Second
+	saveRetryPause = 5 * time.Second
 	// scanCount is the number of keys for which one SCAN keeps a server busy, about a millisecond.
 	scanCount = 1000
 	// maxClusterBacklogBytes replaces maxBacklogBytes, because a machine has dozens of servers, each with a part of the

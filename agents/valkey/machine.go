@@ -31,6 +31,7 @@ type machine struct {
 	hosts        *hosts.Resolver
 	memory       int64 // the bytes that all servers may use together
 	budget       memoryBudget
+	saves        saveQueue
 	slotMap      *slotMap
 
 	changing    sync.Mutex // held while settings or certificate are replaced; guards cfg.Parameters
