@@ -186,6 +186,8 @@ test-servers.states = go test -tags servers -count=1 -p 1 -parallel 4 -timeout 2
 test-servers.endurance = go test -tags servers -count=1 -timeout 0 -v -run '^TestEndurance$$' \
 	$(or $(PACKAGES),./agents/postgres ./agents/valkey) -endurance $(or $(FOR),2h) $(FAULT_FLAGS)
 test-servers.raftkv = go test -C $(RAFTKV) -tags servers -count=1 -timeout 1h -v . ./scenario
+test-servers.scale = go test -tags servers -count=1 -timeout 1h -v -run '$(or $(value RUN),^TestScale)' ./agents/valkey \
+	-scale-mib 2048
 # These suites run the tests that have the mark //test:SUITE. Those for the sanitizers reach each hook of the C modules.
 MARKED = tools/test-marked.sh $(SUITE)
 test-servers.ci              = $(MARKED) -parallel 3

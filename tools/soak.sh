@@ -78,6 +78,7 @@ states-valkey test-servers SUITE=states PACKAGES=./agents/valkey
 sanitizers test-servers SUITE=sanitizers
 faults-sample test-servers SUITE=faults PACKAGES=./examples/...
 raftkv test-servers SUITE=raftkv
+scale-valkey test-servers SUITE=scale RUN=^TestScale$
 faults-etcd test-servers SUITE=faults PACKAGES=./agents/etcd
 faults-postgres $postgres_faults RUN=^TestFaults$
 faults-postgres-load $postgres_faults RUN=^TestFaultsUnderLoad

@@ -12,6 +12,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"syscall"
+
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // Role is a set of the kinds of processes on a machine.
@@ -34,6 +36,9 @@ type Machine struct {
 	Flags         []string // additional flags of cairn start
 	Network       string   // the path of its network namespace, if it has one
 	Wrapper       []string // a command that runs the node, such as unshare with its flags
+	// OwnSessions starts each process in a new session, as a service manager does. Linux may divide the CPU among
+	// sessions, and an agent gives one to each server. Otherwise one busy server weighs as much as all nodes together.
+	OwnSessions bool
 
 	cluster      *Cluster
 	replacesLost bool
@@ -108,7 +113,7 @@ func (m *Machine) StartNode(flags ...string) {
 	if c.Secure {
 		cmd.Env = append(cmd.Env, "CAIRN_TOKEN="+c.joinToken(m))
 	}
-	node, err := Start(cmd, m.Path("cairn.log"))
+	node, err := m.start(cmd, "cairn.log")
 	c.Must(err)
 	m.node.Store(node)
 }
@@ -119,7 +124,7 @@ func (m *Machine) ReplaceLost() { m.replacesLost = true }
 // Spawn starts another program, which runs until the end of the test at the latest. It logs to a file of the machine.
 func (m *Machine) Spawn(cmd *exec.Cmd, logName string) *Process {
 	m.cluster.Helper()
-	p, err := Start(cmd, m.Path(logName))
+	p, err := m.start(cmd, logName)
 	m.cluster.Must(err)
 	m.cluster.Cleanup(func() { p.Stop(syscall.SIGKILL) })
 	return p
@@ -184,6 +189,14 @@ func (m *Machine) SignalPIDs(sig syscall.Signal, pids ...int) (n int) {
 		m.awaitSuspended(pids)
 	}
 	return n
+}
+
+func (m *Machine) start(cmd *exec.Cmd, logName string) (*Process, error) {
+	attributes := platform.DependentChild()
+	if m.OwnSessions {
+		attributes.Setpgid, attributes.Setsid = false, true // a new session is also a new group
+	}
+	return start(cmd, m.Path(logName), attributes)
 }
 
 // killAll kills each parent before its children, so that no process reacts to the death of another.

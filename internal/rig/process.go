@@ -25,12 +25,16 @@ type Process struct {
 
 // Start starts a command, and appends its output to a log file. It keeps cmd.Stdout if the caller has set it.
 func Start(cmd *exec.Cmd, logFile string) (*Process, error) {
+	return start(cmd, logFile, platform.DependentChild())
+}
+
+func start(cmd *exec.Cmd, logFile string, attributes *syscall.SysProcAttr) (*Process, error) {
 	log, err := os.OpenFile(logFile, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = log.Close() }() // only the child writes to it
-	cmd.Stderr, cmd.SysProcAttr = log, platform.DependentChild()
+	cmd.Stderr, cmd.SysProcAttr = log, attributes
 	if cmd.Stdout == nil {
 		cmd.Stdout = log
 	}
