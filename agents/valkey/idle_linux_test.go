@@ -37,7 +37,7 @@ func TestIdleCPU(t *testing.T) {
 	c.start()
 	c.AwaitNodes()
 	c.Cairn("policy", "set", "balance=off") // the roles must not change
-	c.create("--shards", strconv.Itoa(*idleShards))
+	c.createSharded(*idleShards)
 	var primaries []*machine
 	for id := range *idleShards {
 		primaries = append(primaries, c.settle(id))
