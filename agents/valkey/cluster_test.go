@@ -16,6 +16,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/valkey"
 	"github.com/cairndb/cairn/internal/rig"
+	"github.com/cairndb/cairn/shard"
 )
 
 // This file tests groups with the setting cluster, with real nodes and agents.
@@ -163,4 +164,51 @@ func TestClusterRefusesFirstSnapshotWithForeignKeys(t *testing.T) {
 	c.MayReportLoss() // each copy is elected in turn, and refuses to lead
 	c.Cairn("shard-group", "create", "valkey", "--storage", "valkey", "--shards", "2")
 	c.AwaitOutput("shard show valkey/0", "but the shard owns 0-8191")
+}
+
+// cairn setup turns the append-only file on, and the files of all shards double at the same moment.
+func TestClusterRewritesOneFileAtATime(t *testing.T) {
+	const shards = 4
+	const settings = "{cluster: true, parameters: " +
+		`{appendonly: "yes", auto-aof-rewrite-min-size: 1mb, rdb-key-save-delay: 20000}}`
+	c := newCluster(t, 3)
+	c.start()
+	c.Await("the group", func() error { return c.applySharded(shards, settings) })
+	for id := range shards {
+		c.settle(id)
+	}
+	m := c.machines[0]
+	count := func(text string) (n int) {
+		logs, _ := filepath.Glob(m.Path("valkey/*/server.log")) // the pattern is valid
+		for _, log := range logs {
+			content, err := os.ReadFile(log)
+			c.Must(err)
+			n += strings.Count(string(content), text)
+		}
+		return n
+	}
+	const started, finished = "Background append only file rewriting started", "Background AOF rewrite finished"
+	c.Await("the first rewrites", func() error {
+		if count(started) != count(finished) {
+			return errors.New("some still run")
+		}
+		return nil
+	})
+	before := count(finished)
+
+	client, value := c.clusterClient(m), strings.Repeat("x", 20<<10)
+	for i := range 80 {
+		for id := range shard.ID(shards) {
+			c.Must(client.Set(t.Context(), valkey.KeyOf(fmt.Sprint(i), id, shards), value, 0).Err())
+		}
+	}
+	c.Await("a rewrite of each shard", func() error {
+		if running := count(started) - count(finished); running > 1 { // in this order, it cannot count too many
+			t.Fatalf("%d rewrites run on one machine", running)
+		}
+		if n := count(finished) - before; n < shards {
+			return fmt.Errorf("got %d", n)
+		}
+		return nil
+	})
 }

@@ -69,8 +69,8 @@ type settings struct {
 	password   string              // of peerUser and each replicationUser; empty until it is known
 	users      map[string][]string // the ACL rules of each user, except agentUser and a replicationUser
 
-	// savesInTurn reports that the agent starts the regular snapshots; see saves.go.
-	savesInTurn bool
+	// savesInTurn and rewritesInTurn report that the agent starts the regular snapshots and rewrites; see saves.go.
+	savesInTurn, rewritesInTurn bool
 	// normal is what a server reports when it runs with these settings, including all defaults.
 	normal readBack
 	// emptyBytes is the memory that such a server uses without data.
@@ -99,6 +99,11 @@ func merge(file map[string]string, filePassword string, doc Document) *settings 
 	s.savesInTurn = doc.Cluster && !hasSavePoints && !stopsWrites
 	if s.savesInTurn {
 		s.parameters["save"] = ""
+	}
+	_, hasRewriteTrigger := s.parameters[rewriteTrigger]
+	s.rewritesInTurn = doc.Cluster && !hasRewriteTrigger
+	if s.rewritesInTurn {
+		s.parameters[rewriteTrigger] = "0"
 	}
 	users := doc.Users
 	if len(users) == 0 && doc.AgentPassword == "" && filePassword != "" {

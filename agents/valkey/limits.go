@@ -90,6 +90,8 @@ const (
 	// of an idle server. saveRetryPause is the pause after a snapshot that has failed, as in Valkey.
 	savePlaceLife  = 10 * time.Second
 	saveRetryPause = 5 * time.Second
+	// rewriteRetryPause follows a rewrite that has failed. It is longer, because each attempt leaves a further file.
+	rewriteRetryPause = time.Minute
 	// scanCount is the number of keys for which one SCAN keeps a server busy, about a millisecond.
 	scanCount = 1000
 	// maxClusterBacklogBytes replaces maxBacklogBytes, because a machine has dozens of servers, each with a part of the

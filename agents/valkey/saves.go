@@ -11,7 +11,11 @@ import (
 
 // The shards of a cluster get equal shares of the writes, so their servers reach a save point in the same second.
 // Dozens of children at once can keep a machine from renewing its leases. So unless the operator has set the parameter
-// save, the servers have no save points, and the agent lets one after the other save.
+// save, the servers have no save points, and the agent lets one after the other save. Their append-only files grow
+// alike too, so the same holds for the rewrites and the parameter auto-aof-rewrite-percentage.
+
+// rewriteTrigger is the parameter that makes a server start its own rewrites.
+const rewriteTrigger = "auto-aof-rewrite-percentage"
 
 // savePoint makes a snapshot due when some time has passed since the previous one, and some keys have changed.
 type savePoint struct {
@@ -22,7 +26,7 @@ type savePoint struct {
 // defaultSavePoints are those of Valkey.
 var defaultSavePoints = []savePoint{{time.Hour, 1}, {5 * time.Minute, 100}, {time.Minute, 10_000}}
 
-// saveQueue orders the servers of a machine whose snapshots are due. It is safe for concurrent use.
+// saveQueue orders the servers of a machine whose snapshots or rewrites are due. It is safe for concurrent use.
 type saveQueue struct {
 	places tasks.Guarded[[]savePlace] // only the first may save
 }
@@ -32,7 +36,7 @@ type savePlace struct {
 	renewedAt time.Time
 }
 
-// saveTurn is what a driver knows about the latest snapshot that it has started.
+// saveTurn is what a driver knows about the latest snapshot or rewrite that it has started.
 type saveTurn struct {
 	startedAt time.Time
 	isRunning bool
@@ -59,16 +63,16 @@ func (q *saveQueue) leave(id shard.ID) {
 	})
 }
 
-// saveInTurn starts a snapshot of a server whose state is i, if one is due and no other server precedes it.
+// saveInTurn starts a snapshot or a rewrite of a server whose state is i, if one is due and it is that server's turn.
 func (d *driver) saveInTurn(ctx context.Context, i info) error {
 	queue, now := &d.machine.saves, time.Now()
-	if d.turn.isRunning && i["rdb_bgsave_in_progress"] == "1" {
+	if d.turn.isRunning && i.hasChild() {
 		queue.enter(now, d.server.Shard)
 		return nil
 	}
-	mayStart := !d.turn.isRunning && now.Sub(d.turn.startedAt) >= saveRetryPause
-	d.turn.isRunning = false
-	if !mayStart || !d.machine.settings.Load().savesInTurn || !i.isSaveDue(now) {
+	command := i.dueSave(now, d.turn.startedAt, d.machine.settings.Load())
+	if d.turn.isRunning || command == "" { // a server that has just had its turn must queue again
+		d.turn.isRunning = false
 		queue.leave(d.server.Shard)
 		return nil
 	}
@@ -76,18 +80,33 @@ func (d *driver) saveInTurn(ctx context.Context, i info) error {
 		return nil
 	}
 	d.turn = saveTurn{startedAt: now, isRunning: true}
-	_, err := d.local.do(ctx, "BGSAVE")
+	_, err := d.local.do(ctx, command)
 	if isReply(err) { // it has just started another child, or cannot fork, which the next observation reports
 		return nil
 	}
 	return err
 }
 
-// isSaveDue reports whether a server has reached a save point, and can fork. A detached server does not save, because
-// a switchover or an election may wait for it.
-func (i info) isSaveDue(now time.Time) bool {
-	hasChild := i["rdb_bgsave_in_progress"] == "1" || i["aof_rewrite_in_progress"] == "1"
+// dueSave returns the command that the agent must send when it is the server's turn, or "". previous is when it has
+// last sent one. A detached server does not save, because a switchover or an election may wait for it.
+func (i info) dueSave(now, previous time.Time, s *settings) string {
+	if i.hasChild() || !i.isPrimary() && !i.isStreaming() || now.Sub(previous) < saveRetryPause {
+		return ""
+	}
+	size := i.number("aof_current_size")
+	hasDoubled := size > s.normal.number("auto-aof-rewrite-min-size") && size >= 2*i.number("aof_base_size")
+	mayRewrite := i.hasIdleJournal() && (!i.rewriteFailed() || now.Sub(previous) >= rewriteRetryPause)
+	if s.rewritesInTurn && hasDoubled && mayRewrite {
+		return "BGREWRITEAOF"
+	}
 	age := now.Sub(time.Unix(int64(i.number("rdb_last_save_time")), 0))
 	isReached := func(p savePoint) bool { return age > p.after && i.number("rdb_changes_since_last_save") >= p.changes }
-	return !hasChild && (i.isPrimary() || i.isStreaming()) && slices.ContainsFunc(defaultSavePoints, isReached)
+	if s.savesInTurn && slices.ContainsFunc(defaultSavePoints, isReached) {
+		return "BGSAVE"
+	}
+	return ""
+}
+
+func (i info) hasChild() bool {
+	return i["rdb_bgsave_in_progress"] == "1" || i["aof_rewrite_in_progress"] == "1"
 }

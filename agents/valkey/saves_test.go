@@ -1,6 +1,7 @@
 package valkey
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -47,6 +48,27 @@ func TestAgentSavesOnlyWithoutOperatorsSavePoints(t *testing.T) {
 		s := merge(c.parameters, "" /* filePassword */, Document{Cluster: c.isCluster})
 		if s.savesInTurn != c.want {
 			t.Errorf("cluster=%t, %v: got savesInTurn=%t, want %t", c.isCluster, c.parameters, s.savesInTurn, c.want)
+		}
+	}
+}
+
+func TestRewriteIsDueWhenFileHasDoubled(t *testing.T) {
+	s := merge(nil, "" /* filePassword */, Document{Cluster: true})
+	s.normal.parameters = map[string]string{"auto-aof-rewrite-min-size": "100"}
+	const idle = "role:master aof_enabled:1 aof_rewrite_in_progress:0 aof_rewrite_scheduled:0 " +
+		"aof_last_bgrewrite_status:ok aof_base_size:100 aof_current_size:200 "
+	for changes, want := range map[string]string{
+		"":                                      "BGREWRITEAOF",
+		"aof_current_size:199":                  "",
+		"aof_base_size:10 aof_current_size:100": "",
+		"aof_enabled:0":                         "",
+		"aof_last_bgrewrite_status:err":         "",
+		"rdb_bgsave_in_progress:1":              "",
+		"role:slave master_link_status:down":    "",
+	} {
+		i, now := parseInfo(strings.ReplaceAll(idle+changes, " ", "\n")), time.Now()
+		if got := i.dueSave(now, now.Add(-saveRetryPause), s); got != want {
+			t.Errorf("%q: got %q, want %q", changes, got, want)
 		}
 	}
 }
