@@ -12,7 +12,8 @@
 //   - Answers to the discovery commands of Sentinel, so that applications need no change (sentinel.go).
 //   - The disconnection of waiting workers before a switchover (drain.go).
 //   - The cluster protocol, with which the shards hold one dataset (slots.go, module/slots.c). topology.go renders the
-//     map, slotmap.go passes it to the servers, and seed.go to new clients. memory.go divides the machine's memory.
+//     map, slotmap.go passes it to the servers, and seed.go to new clients. memory.go divides the machine's memory,
+//     saves.go staggers the forks, and voters.go limits the replicas that WAIT counts.
 //   - Backups with rclone, their restore, and the drill (backup.go).
 package valkey
 
@@ -100,6 +101,7 @@ func (a *Agent) newDriver(s supervisor.Server) (supervisor.Driver, error) {
 	if err != nil {
 		return nil, err
 	}
+	d.assignment = func() (shard.Copy, bool) { return a.Assignment(s.Shard) }
 	if previous := a.driverOf(s.Shard); previous != nil {
 		d.attempts = previous.attempts
 		d.attempts.Update((*syncAttempts).onRestart)

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gomodule/redigo/redis"
 	goredis "github.com/redis/go-redis/v9"
 
 	"github.com/cairndb/cairn/agents/valkey"
@@ -211,4 +212,25 @@ func TestClusterRewritesOneFileAtATime(t *testing.T) {
 		}
 		return nil
 	})
+}
+
+// An observer stands for a copy that is still joining: it replicates, and no election asks it.
+func TestClusterConfirmsWritesOnlyByVoters(t *testing.T) {
+	c := newCluster(t, 4)
+	c.start()
+	c.createSharded(1)
+	c.Cairn("policy", "set", "valkey", "observers=1")
+	c.Await("the observer to catch up", func() error {
+		out, _ := c.Try("shard", "show", "valkey/0")
+		if strings.Count(out, " streaming ") < 3 {
+			return errors.New(out)
+		}
+		return nil
+	})
+	conn := c.connectAs(c.awaitPrimary(), "default", password)
+	_, err := conn.Do("SET", "a", 1)
+	c.Must(err)
+	if confirmed, err := redis.Int(conn.Do("WAIT", 3, 3000)); confirmed != 2 {
+		t.Errorf("WAIT: got %d, %v, want the two voters", confirmed, err)
+	}
 }

@@ -54,7 +54,10 @@ type driver struct {
 	turn     saveTurn
 	attempts *tasks.Guarded[syncAttempts] // is passed on to the driver of the next server
 
+	assignment func() (c shard.Copy, leads bool) // may be called only after Lead
+
 	needsRestart atomic.Bool
+	voters       atomic.Pointer[string] // that the module has; see setVoters
 	spelled      atomic.Pointer[spelledUsers]
 	guard        tasks.Guarded[writeGuard]
 	members      tasks.Guarded[[]shard.Member] // as of the latest Lead or Follow
@@ -150,7 +153,7 @@ func (d *driver) Command(orderly bool) (*exec.Cmd, error) {
 
 // Observe implements supervisor.Driver.
 func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
-	i, err := d.local.info(ctx, "replication", "persistence", "memory", "stats", "commandstats", "keyspace",
+	i, err := d.readState(ctx, "replication", "persistence", "memory", "stats", "commandstats", "keyspace",
 		"server", "clients", "errorstats")
 	if err != nil {
 		return supervisor.Observation{}, d.explainBusy(ctx, err)
@@ -267,6 +270,9 @@ func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) erro
 		return err
 	}
 	if err := d.leadSlots(ctx, c); err != nil {
+		return err
+	}
+	if err := d.setVoters(ctx, c); err != nil {
 		return err
 	}
 	before, err := d.restoreBacklog(ctx)

@@ -7,7 +7,7 @@ import (
 
 // Probe implements supervisor.Prober. The section replication takes a fraction of the time of those that Observe reads.
 func (d *driver) Probe(ctx context.Context) (isUnchanged bool, _ error) {
-	i, err := d.local.info(ctx, "replication")
+	i, err := d.readState(ctx, "replication")
 	if err != nil {
 		return false, d.explainBusy(ctx, err)
 	}

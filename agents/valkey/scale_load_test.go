@@ -87,13 +87,17 @@ func (l *scaleLoad) fill() {
 			return err
 		})
 	}
-	slots, err := l.client.ClusterSlots(c.Context()).Result()
+	shards, err := l.client.ClusterShards(c.Context()).Result()
 	c.Must(err)
+	var slots []goredis.SlotRange
+	for _, s := range shards {
+		slots = append(slots, s.Slots...)
+	}
 	for i := 0; len(slots) > 0; i++ {
 		key := fmt.Sprint("numbers:", i)
 		slot, err := l.client.ClusterKeySlot(c.Context(), key).Result()
 		c.Must(err)
-		owns := func(s goredis.ClusterSlot) bool { return s.Start <= int(slot) && int(slot) <= s.End }
+		owns := func(s goredis.SlotRange) bool { return s.Start <= slot && slot <= s.End }
 		if slices.ContainsFunc(slots, owns) {
 			slots = slices.DeleteFunc(slots, owns)
 			l.writers = append(l.writers, &shardWriter{key: key})

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -433,4 +434,24 @@ func TestSlotsDelayRedirectionsAfterLossOfPrimary(t *testing.T) {
 	if waited := time.Since(began); waited < time.Second {
 		t.Errorf("the redirection to a lost primary has come after %s, want a delay of a second", waited)
 	}
+}
+
+//test:ci
+//test:sanitizers
+func TestSlotsCountOnlyVotersInWait(t *testing.T) {
+	t.Parallel()
+	p := startShardPair(t, "--replica-announce-ip", "127.0.0.1")
+	conn := p.primary.dial()
+	p.primary.must(p.primary.asAgent("CAIRN.VOTERS", elsewhere))
+	p.talk(conn, "CAIRN.VOTERS * -> -NOPERM\nSET a 1 -> OK")
+	offset := replicationField(p.primary, "master_repl_offset")
+	p.primary.await("the replica's true offset", func() bool {
+		acks, err := redis.Int64Map(p.primary.asAgent("CAIRN.ACKS"))
+		got := acks[strings.Replace(p.replica.address, ":", " ", 1)]
+		want, _ := strconv.ParseInt(offset, 10, 64)
+		return err == nil && got >= want
+	})
+	p.talk(conn, "WAIT 1 50 -> 0")
+	p.primary.must(p.primary.asAgent("CAIRN.VOTERS", elsewhere+" "+p.replica.address))
+	p.talk(conn, "WAIT 1 0 -> 1")
 }

@@ -32,6 +32,7 @@
 #include <string.h>
 #include <strings.h>
 
+#include "acks.h"
 #include "cairn_lease.h"
 #include "clients.h"
 #include "slots.h"
@@ -279,6 +280,7 @@ static void on_client_change(Context *ctx, Event event, uint64_t subevent, void 
 	if (subevent != CONNECTED) {
 		forget_newcomer(find_newcomer(client));
 		slots_on_disconnect(client);
+		acks_on_disconnect(client);
 	} else if (newcomer_count < RESERVED_CLIENTS && is_reserve_in_use()) { /* Valkey refuses any further ones */
 		newcomers[newcomer_count].client = client;
 		newcomers[newcomer_count].deadline = cairn_lease_now() + LOGIN_NS;
@@ -537,6 +539,8 @@ static void filter(Command *command)
 		return;
 	if ((name[0] | ' ') == 'c')
 		redirect_config_get(command);
+	else if (length == strlen("replconf") && has_slots && is_named(command, "replconf"))
+		acks_filter(command);
 	if (!is_primary)
 		filter_on_replica(command);
 }
@@ -574,7 +578,7 @@ __attribute__((visibility("default"))) int ValkeyModule_OnLoad(Context *ctx, Str
 	    CreateCommand(ctx, "cairn.full", full_command, login_flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.slots", slots_command, flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.yield", yield_command, flags, 0, 0, 0) != OK ||
-	    !slots_create_commands(ctx) ||
+	    !slots_create_commands(ctx) || !acks_create_commands(ctx, flags) ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_CLIENT, 1}, on_client_change) != OK ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_ROLE_CHANGED, 1}, on_role_change) != OK ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_LOOP, 1}, on_event_loop) != OK ||

@@ -26,15 +26,26 @@ bool is_user_of_agents(String *user)
 	return strcmp(name, "cairn") == 0 || strncmp(name, "cairn-", strlen("cairn-")) == 0;
 }
 
-bool is_application(uint64_t client)
+/* has_user reports whether a client has a user of the agents, or else a user of applications. */
+static bool has_user(uint64_t client, bool of_agents)
 {
 	String *user = GetClientUserNameById(self, client);
 
 	if (user == NULL)
 		return false;
-	bool is_agent = is_user_of_agents(user);
+	bool matches = is_user_of_agents(user) == of_agents;
 	FreeString(self, user);
-	return !is_agent;
+	return matches;
+}
+
+bool is_application(uint64_t client)
+{
+	return has_user(client, false);
+}
+
+bool is_agent(uint64_t client)
+{
+	return has_user(client, true);
 }
 
 static bool is_monitoring_name(const char *name, size_t length)

@@ -10,6 +10,9 @@ bool is_user_of_agents(String *user);
 /* is_application reports whether a client is a connection with an application's user. The primary has no user. */
 bool is_application(uint64_t client);
 
+/* is_agent reports whether a client is a connection of an agent or a replica. */
+bool is_agent(uint64_t client);
+
 /* is_monitoring reports whether an application may send a command to any server, to log in and to inspect it. */
 bool is_monitoring(Command *command);
 
