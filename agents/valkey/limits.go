@@ -8,8 +8,8 @@ const (
 	minMajorVersion = 9
 	// minClusterMinorVersion makes that 9.1 for a cluster. Only then can a module tell which client is the primary.
 	minClusterMinorVersion = 1
-	// minModuleVersion is MODULE_VERSION in module/cairn.c. An older module lacks CAIRN.GUARD and CAIRN.CONFIG.
-	minModuleVersion = 2
+	// minModuleVersion is MODULE_VERSION in module/cairn.c. An older module lacks commands such as CAIRN.SLOTS.
+	minModuleVersion = 3
 	// maxDirectoryPath leaves room for the socket of a trial server within the 107 bytes that Linux allows.
 	maxDirectoryPath = 107 - len("/.t4294967295/"+socketFile)
 	// trialTimeout limits a trial server, which has no data. It is below the 30 s that Cairn allows for Configure.

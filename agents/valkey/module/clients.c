@@ -164,7 +164,7 @@ bool has_unparsed_input(uint64_t client)
 
 /*
  * If a pause has caught a pipeline in the middle of a command, Valkey up to 9.1.0 parses the rest only when a further
- * byte arrives (valkey-io/valkey#4531). The client waits for its replies meanwhile, so both would wait until a time-out.
+ * byte arrives (valkey-io/valkey#4531). The client waits for its replies meanwhile, until its time-out.
  * No call of the module API resumes the parser. disconnect_stalled at least lets such a client try again.
  */
 static void disconnect_stalled(Context *ctx, void *data)
@@ -173,8 +173,9 @@ static void disconnect_stalled(Context *ctx, void *data)
 
 	for (int i = 0; i < suspects->count; i++) {
 		char *line = describe(suspects->all[i].client);
+		bool is_silent = number(line, " tot-net-in=") == suspects->all[i].received;
 
-		if (number(line, " qbuf=") > 0 && number(line, " tot-net-in=") == suspects->all[i].received && !is_waiting(line))
+		if (is_silent && number(line, " qbuf=") > 0 && !is_waiting(line))
 			disconnect_listed(line, NULL);
 		else
 			free(line);

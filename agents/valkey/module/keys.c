@@ -10,7 +10,8 @@
 enum { TABLE_SIZE = 2048 };
 
 /* The fields of an entry in the reply of COMMAND. */
-enum { FIELD_NAME, FIELD_ARITY, FIELD_FLAGS, FIELD_FIRST, FIELD_LAST, FIELD_STEP, FIELD_KEY_SPECS = 8, FIELD_SUBCOMMANDS };
+enum { FIELD_NAME, FIELD_ARITY, FIELD_FLAGS, FIELD_FIRST, FIELD_LAST, FIELD_STEP };
+enum { FIELD_KEY_SPECS = 8, FIELD_SUBCOMMANDS };
 
 /* amendments has what COMMAND does not tell. */
 static const struct {

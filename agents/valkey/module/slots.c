@@ -19,10 +19,9 @@
  * Inside MULTI, the server would queue a stand-in, and run the other commands: a torn transaction. So the module never
  * lets it queue a refusal. Instead it pretends that a transaction is open, and runs none of its commands:
  *
- *	MULTI on a replica without READONLY   is pretended from the start, and all replies are those of a cluster.
- *	Any other transaction                 is real until a command must be refused. That command becomes DISCARD, so its
- *	                                      reply is OK. The next command with keys gets the redirection. EXEC gets it if
- *	                                      there is none, and gets any other error.
+ *  1. On a replica without READONLY, it pretends from MULTI on. Each command with keys gets a redirection.
+ *  2. Any other transaction is real until a command must be refused. That command becomes DISCARD, so its reply is OK.
+ *     The next command with keys gets the redirection. EXEC gets it if there is none, and gets any other error.
  *
  * The second way alone would do, but valkey-go mishandles MOVED as the reply to EXEC.
  */
@@ -328,12 +327,17 @@ static bool refuse_client(Command *command, Connection *connection, Refusal refu
 	return true;
 }
 
+/* may_open_transaction reports whether the state of a connection allows MULTI. */
+static bool may_open_transaction(uint64_t id)
+{
+	return (flags_of(id) & (CLIENT_AUTHENTICATED | CLIENT_MULTI | CLIENT_SUBSCRIBED)) == CLIENT_AUTHENTICATED;
+}
+
 static bool filter_multi(Command *command, Connection *connection, Role role)
 {
 	Transaction *transaction = &connection->transaction;
 
-	if (role != ROLE_PRIMARY && !may_read(connection->id, role) &&
-	    (flags_of(connection->id) & (CLIENT_AUTHENTICATED | CLIENT_MULTI | CLIENT_SUBSCRIBED)) == CLIENT_AUTHENTICATED) {
+	if (role != ROLE_PRIMARY && !may_read(connection->id, role) && may_open_transaction(connection->id)) {
 		reset_transaction(transaction, PRETENDED);
 		return reply_with(command, "+OK");
 	}
@@ -604,7 +608,7 @@ static int cluster_command(Context *ctx, String **argv, int argc)
 	bool is_nodes = strcasecmp(name, "nodes") == 0;
 	bool is_slots = strcasecmp(name, "slots") == 0;
 	if (!is_nodes && !is_slots && strcasecmp(name, "shards") != 0)
-		return ReplyWithError(ctx, "ERR this subcommand of CLUSTER is not available, because Cairn manages the cluster");
+		return ReplyWithError(ctx, "ERR this subcommand of CLUSTER is not available: Cairn manages the cluster");
 	if (!is_recent) /* the client then asks another server */
 		return ReplyWithError(ctx, "CLUSTERDOWN this server has no recent map: see cairn status");
 	if (is_nodes)
