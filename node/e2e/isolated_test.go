@@ -128,6 +128,7 @@ func (r *requests) end() {
 // kubelet's probes are answered within their time-out, and none that leads to a restart fails.
 func TestIsolatedNodeFailsNoRequest(t *testing.T) {
 	c, machines := startOnMachines(t, 3)
+	c.wantOutput("exit 0", "policy set balance=off") // the follower could become the leader just before its cut
 	c.waitReady()
 	for _, leader := range []bool{false, true} {
 		t.Run(fmt.Sprintf("leader=%v", leader), func(t *testing.T) {
