@@ -223,6 +223,10 @@ func (s situation) run(p shardPair, commands []redis.Args) (replies []string) {
 	conn, err := redis.Dial("tcp", target.address, redis.DialReadTimeout(patience))
 	target.must(nil, err)
 	defer conn.Close()
+	var forks string
+	if strings.Contains(fmt.Sprint(commands), "[bg") {
+		forks = countForks(target)
+	}
 	for _, command := range commands {
 		_ = conn.Send(command[0].(string), command[1:]...) // Receive reports a closed connection
 		_ = conn.Flush()
@@ -233,13 +237,19 @@ func (s situation) run(p shardPair, commands []redis.Args) (replies []string) {
 			target.Errorf("%v has written a key of another shard", commands)
 		}
 		target.must(target.conn.Do("FLUSHALL"))
+		target.must(target.conn.Do("WAIT", 1, 0))
 	}
-	if all := strings.Join(replies, " "); strings.Contains(all, "Background") {
+	if forks != "" && strings.Contains(strings.Join(replies, " "), "Background") {
+		target.await("the child", func() bool { return countForks(target) != forks }) // a transaction only schedules it
 		target.awaitReply("rdb_bgsave_in_progress:0", "INFO", "persistence")
-		target.awaitReply("aof_rewrite_scheduled:0", "INFO", "persistence")
 		target.awaitReply("aof_rewrite_in_progress:0", "INFO", "persistence")
 	}
 	return replies
+}
+
+// countForks returns the line of INFO that counts the children which a server has started.
+func countForks(s *server) string {
+	return regexp.MustCompile(`total_forks:\d+`).FindString(formatReply(s.conn.Do("INFO", "stats")))
 }
 
 var (
