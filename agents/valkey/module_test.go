@@ -559,3 +559,22 @@ func incrementBoth(ctx context.Context, address string, kind int, done, failed *
 		}
 	}
 }
+
+//test:ci
+//test:sanitizers
+func TestModuleDoesNotCountJoiningCopyInWait(t *testing.T) {
+	primary := startPrimary(t)
+	joining := startServer(t, "--replica-announce-ip", "127.0.0.1")
+	primary.must(primary.asAgent("CAIRN.VOTERS", elsewhere))
+	joining.follow(primary)
+	joining.await("the link", func() bool { return joining.has("master_link_status:up") })
+	conn := primary.dial()
+	primary.must(conn.Do("SET", "a", 1))
+	if confirmed, err := redis.Int(conn.Do("WAIT", 1, 1500)); confirmed != 0 || err != nil {
+		t.Errorf("while the copy joins: got %d, %v, want 0", confirmed, err)
+	}
+	primary.must(primary.asAgent("CAIRN.VOTERS", joining.address))
+	if confirmed, err := redis.Int(conn.Do("WAIT", 1, 0)); confirmed != 1 {
+		t.Errorf("when the copy votes: got %d, %v, want 1", confirmed, err)
+	}
+}

@@ -86,6 +86,7 @@ func (s *simulated) replaceDriver() {
 	s.must(err)
 	s.Cleanup(d.Close)
 	s.driver = d
+	s.assignment = func() (shard.Copy, bool) { return shard.Copy{}, false }
 }
 
 // configure changes the machine's settings, without a trial server.
@@ -267,6 +268,10 @@ func (s *simulated) read(line string) any {
 		return text.String()
 	case line == "CAIRN.HISTORY":
 		return s.announcement
+	case line == "CAIRN.ACKS":
+		for _, replica := range info(s.fields).replicas() {
+			list = append(list, replica["ip"]+" "+replica["port"], int(replica.number("offset")))
+		}
 	case line == "CONFIG GET tls-port":
 		return []any{"tls-port", "0"}
 	case strings.HasPrefix(line, "CONFIG GET"):

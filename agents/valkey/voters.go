@@ -13,19 +13,22 @@ import (
 
 // The replicas that WAIT counts
 //
-// In a cluster, Cairn moves copies without being asked, so an application cannot know when WAIT has one more replica.
+// Cairn moves copies without being asked, so an application cannot know when WAIT has one more replica.
 // The module therefore counts only the voters (module/acks.c). The agent updates their list before each observation.
 // Cairn removes a voter only after an observation has shown that the others have every write.
+//
+// In a group without slots, observers count too. An operator adds them knowingly, and its applications allow for them.
 
 // allReplicas is the list of voters with which every replica counts.
 const allReplicas = "*"
 
 // countedVoters returns the argument of CAIRN.VOTERS. While the address of a voter is unknown, all replicas count,
 // because WAIT would otherwise block although that voter has the write.
-func countedVoters(c shard.Copy) string {
+func countedVoters(c shard.Copy, withObservers bool) string {
 	var addresses []string
 	for _, member := range c.Members {
-		if !member.Voter || member.Leaving || member.Replica == c.Replica {
+		counts := member.Voter && !member.Leaving || member.Observer && withObservers
+		if !counts || member.Replica == c.Replica {
 			continue
 		}
 		address, err := addressOf(member, c.ID)
@@ -38,26 +41,26 @@ func countedVoters(c shard.Copy) string {
 	return strings.Join(addresses, " ")
 }
 
-// setVoters tells the module of a cluster's server which replicas count.
+// setVoters tells the module which replicas count.
 func (d *driver) setVoters(ctx context.Context, c shard.Copy) error {
-	if _, isCluster := d.slots(); !isCluster {
-		return nil
-	}
-	voters := countedVoters(c)
+	_, isCluster := d.slots()
+	voters := countedVoters(c, !isCluster /* withObservers */)
 	if sent := d.voters.Load(); sent != nil && *sent == voters {
 		return nil
 	}
 	_, err := d.local.do(ctx, "CAIRN.VOTERS", voters)
-	if err == nil {
+	if isReply(err) && !isCluster && d.voters.Load() == nil { // the server still has the module of version 0.4
+		return nil
+	} else if err == nil {
 		d.voters.Store(&voters)
 	}
 	return err
 }
 
-// readState returns sections of the local server's INFO, with the true offset of each replica. On the primary of a
-// cluster, it first brings the voters up to date.
+// readState returns sections of the local server's INFO, with the true offset of each replica. On a primary, it
+// first brings the voters up to date.
 func (d *driver) readState(ctx context.Context, sections ...any) (info, error) {
-	if d.voters.Load() == nil { // the server has never led a cluster under this agent
+	if d.voters.Load() == nil { // the server has never led under this agent, or has an older module
 		return d.local.info(ctx, sections...)
 	}
 	if c, leads := d.assignment(); leads {

@@ -539,7 +539,7 @@ static void filter(Command *command)
 		return;
 	if ((name[0] | ' ') == 'c')
 		redirect_config_get(command);
-	else if (length == strlen("replconf") && has_slots && is_named(command, "replconf"))
+	else if (length == strlen("replconf") && is_named(command, "replconf"))
 		acks_filter(command);
 	if (!is_primary)
 		filter_on_replica(command);
