@@ -62,8 +62,8 @@ func Build(ctx context.Context, name string) (string, error) {
 	return path, cluster.Run(ctx, "env", "CGO_ENABLED=0", "go", "build", "-C", module, "-trimpath", "-o", path, pkg)
 }
 
-// BuildLastRelease builds a command of the release that tools/release/last names, and returns its path. It needs git's
-// history.
+// BuildLastRelease builds a command, or the program bench, of the release that tools/release/last names, and returns
+// its path. It needs git's history.
 func BuildLastRelease(ctx context.Context, name string) (string, error) {
 	last, err := os.ReadFile("../tools/release/last")
 	if err != nil {
@@ -80,9 +80,13 @@ func BuildLastRelease(ctx context.Context, name string) (string, error) {
 	}
 	defer os.RemoveAll(source)
 	log.Printf("building %s %s", name, version)
+	dir := filepath.Join("cmd", name)
+	if name == "bench" {
+		dir = name
+	}
 	const script = `git -C .. archive "$0" | tar -x -C "$1"
-		CGO_ENABLED=0 go build -C "$1" -trimpath -buildvcs=false -o "$2" "./cmd/$3"`
-	return path, cluster.Run(ctx, "bash", "-eo", "pipefail", "-c", script, commit, source, path, name)
+		CGO_ENABLED=0 go build -C "$1/$3" -trimpath -buildvcs=false -o "$2" .`
+	return path, cluster.Run(ctx, "bash", "-eo", "pipefail", "-c", script, commit, source, path, dir)
 }
 
 // Start starts a cluster that runs until it is stopped or the suite ends. The server is "cairn", "last-release",

@@ -5,13 +5,12 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"math/rand/v2"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/cairndb/cairn/bench/cluster"
-	"github.com/cairndb/cairn/bench/load"
 	"github.com/cairndb/cairn/bench/report"
 	"github.com/cairndb/cairn/bench/suite"
 	"github.com/cairndb/cairn/client"
@@ -28,7 +27,14 @@ type cairnManager struct {
 }
 
 func (m *cairnManager) start(ctx context.Context) (err error) {
-	m.binary, err = suite.Build(ctx, suite.Cairn)
+	if m.db.subject == suite.LastRelease {
+		m.db.executable, err = suite.BuildLastRelease(ctx, "bench")
+		if err == nil {
+			m.binary, err = suite.BuildLastRelease(ctx, suite.Cairn)
+		}
+	} else {
+		m.binary, err = suite.Build(ctx, suite.Cairn)
+	}
 	if err != nil {
 		return err
 	}
@@ -47,6 +53,12 @@ func (m *cairnManager) cli(ctx context.Context, args ...string) error {
 
 func (m *cairnManager) createShards(ctx context.Context) (client.Routes, error) {
 	endpoints := m.db.ManagerAddresses[:m.db.InitialNodes]
+	if m.db.subject == suite.LastRelease {
+		if err := m.cli(ctx, "shard-group", "create", shardGroup, "--shards", strconv.Itoa(m.db.shards)); err != nil {
+			return nil, err
+		}
+		return followIndex(ctx, endpoints[0], m.db.shards)
+	}
 	c, err := client.New(client.Config{Endpoints: endpoints, RequestTimeout: waitTimeout})
 	if err != nil {
 		return nil, err
@@ -89,13 +101,12 @@ func (m *cairnManager) logSyncs(ctx context.Context) (total float64, _ error) {
 func (m *cairnManager) join(ctx context.Context, out *report.Block) error {
 	db := m.db
 	large, hot := db.ledBy(0), db.ledBy(1)
-	chunks := load.Dataset{ValueBytes: min(db.largeShardBytes, 256<<10)}
+	sizes := make([]int, db.shards)
 	for _, id := range large {
-		for n := 0; n*chunks.ValueBytes < db.largeShardBytes; n++ {
-			if err := db.put(ctx, id, load.Key(n), chunks.Value(rand.Int())); err != nil {
-				return err
-			}
-		}
+		sizes[id] = db.shardBytes
+	}
+	if err := db.fill(ctx, sizes); err != nil {
+		return err
 	}
 	return db.underLoad(ctx, hot, out, func() error {
 		newNode := db.InitialNodes

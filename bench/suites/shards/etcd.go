@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"sync"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -14,14 +13,10 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// etcdManager uses a controller in each process of the database, and three etcd servers, which no fault affects. It is
-// also the routing map of the clients.
+// etcdManager uses a controller in each process of the database, and three etcd servers, which no fault affects.
 type etcdManager struct {
 	db   *database
 	etcd *clientv3.Client
-
-	mu     sync.Mutex
-	routes []client.ShardRoute // by shard
 }
 
 func (m *etcdManager) start(ctx context.Context) error {
@@ -42,8 +37,9 @@ func (m *etcdManager) start(ctx context.Context) error {
 }
 
 func (m *etcdManager) createShards(ctx context.Context) (client.Routes, error) {
+	routes := newRouteTable(m.db.shards)
 	for id := range shard.ID(m.db.shards) {
-		m.routes = append(m.routes, client.ShardRoute{ID: id, Copies: m.db.placement(id)})
+		routes.set(client.ShardRoute{ID: id, Copies: m.db.placement(id)})
 	}
 	claims := m.etcd.Watch(ctx, claimPrefix, clientv3.WithPrefix(), clientv3.WithRev(1), clientv3.WithFilterDelete())
 	go func() {
@@ -51,13 +47,14 @@ func (m *etcdManager) createShards(ctx context.Context) (client.Routes, error) {
 			for _, event := range resp.Events {
 				var c claim
 				if json.Unmarshal(event.Kv.Value, &c) == nil {
-					m.Heal(client.ShardRoute{ID: c.Shard, Epoch: shard.Epoch(event.Kv.ModRevision), Leader: c.Leader})
+					epoch := shard.Epoch(event.Kv.ModRevision)
+					routes.Heal(client.ShardRoute{ID: c.Shard, Epoch: epoch, Leader: c.Leader})
 				}
 			}
 		}
 	}()
 	_, err := m.etcd.Put(ctx, createdKey, "")
-	return m, err
+	return routes, err
 }
 
 func (m *etcdManager) drain(ctx context.Context, node int) error {
@@ -71,31 +68,3 @@ func (m *etcdManager) uncordon(ctx context.Context, node int) error {
 }
 
 func (m *etcdManager) logSyncs(context.Context) (float64, error) { return m.db.etcdServers.Syncs() }
-
-// Len implements client.Routes.
-func (m *etcdManager) Len() int { return m.db.shards }
-
-// Partition implements client.Routes.
-func (m *etcdManager) Partition() shard.Partition { return shard.Modulo }
-
-// At implements client.Routes.
-func (m *etcdManager) At(key string) client.ShardRoute { return m.Route(client.ShardOf(key, m.Len())) }
-
-// Endpoints implements client.Routes. The copies never move, so no request has to search other nodes.
-func (m *etcdManager) Endpoints() []string { return nil }
-
-// Route implements client.Routes.
-func (m *etcdManager) Route(id shard.ID) client.ShardRoute {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.routes[id]
-}
-
-// Heal implements client.Routes.
-func (m *etcdManager) Heal(update client.ShardRoute) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if route := &m.routes[update.ID]; update.Epoch > route.Epoch {
-		route.Epoch, route.Leader = update.Epoch, update.Leader
-	}
-}

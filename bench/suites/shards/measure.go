@@ -2,6 +2,7 @@ package shards
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"slices"
 	"sync"
@@ -87,7 +88,9 @@ func (db *database) underLoad(ctx context.Context, hot []shard.ID, out *report.B
 	samplesByShard := make([]load.Samples, db.shards)
 	var writers sync.WaitGroup
 	for id := range shard.ID(db.shards) {
-		writers.Go(func() { samplesByShard[id] = db.writeShard(writing, id, db.writeRate(id, hot)) })
+		if db.writeInterval > 0 {
+			writers.Go(func() { samplesByShard[id] = db.writeShard(writing, id, db.writeRate(id, hot)) })
+		}
 	}
 	if err := load.Sleep(ctx, warmup); err != nil {
 		return err
@@ -143,6 +146,21 @@ func (db *database) put(ctx context.Context, id shard.ID, key string, value []by
 	defer cancel()
 	_, err := db.client.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key), Value: value}}})
 	return err
+}
+
+// fill stores about the given number of bytes in each shard. The values cannot be compressed.
+func (db *database) fill(ctx context.Context, sizes []int) error {
+	const maxValueBytes, writers = 256 << 10, 4
+	return load.ForEach(ctx, len(sizes), writers, func(ctx context.Context, id int) error {
+		for offset := 0; offset < sizes[id]; offset += maxValueBytes {
+			value := make([]byte, min(maxValueBytes, sizes[id]-offset))
+			_, _ = rand.Read(value) // it cannot fail
+			if err := db.put(ctx, shard.ID(id), load.Key(offset), value); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
 }
 
 // idle compares the idleCost of the database with its idleCost before it had shards.

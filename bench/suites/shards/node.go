@@ -1,6 +1,7 @@
 package shards
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -21,11 +22,14 @@ import (
 	"github.com/cairndb/cairn/internal/freeport"
 )
 
-const nodeCommand = "shards-node"
+const (
+	nodeCommand  = "shards-node"
+	joiningNodes = 3
+)
 
 // topology is the configuration that all nodes share. Nodes are numbered from 0.
 type topology struct {
-	InitialNodes      int // two more nodes may join
+	InitialNodes      int // joiningNodes more may join
 	ShardCount        int
 	ManagerAddresses  []string // of the Cairn node or the controller in each process
 	DatabaseAddresses []string
@@ -33,8 +37,8 @@ type topology struct {
 }
 
 func newTopology(nodes, shards int) (topology, error) {
-	managers, managersErr := freeport.Reserve(nodes + 2)
-	databases, databasesErr := freeport.Reserve(nodes + 2)
+	managers, managersErr := freeport.Reserve(nodes + joiningNodes)
+	databases, databasesErr := freeport.Reserve(nodes + joiningNodes)
 	t := topology{InitialNodes: nodes, ShardCount: shards, ManagerAddresses: managers, DatabaseAddresses: databases}
 	return t, errors.Join(managersErr, databasesErr)
 }
@@ -100,7 +104,7 @@ func (db *database) startNode(node int) error {
 	if err != nil {
 		return err
 	}
-	cmd := exec.Command("/proc/self/exe", nodeCommand, strconv.Itoa(node), string(config))
+	cmd := exec.Command(cmp.Or(db.executable, "/proc/self/exe"), nodeCommand, strconv.Itoa(node), string(config))
 	cmd.Dir = filepath.Join(db.dir, nodeName(node))
 	events, err := cmd.StdoutPipe()
 	if err := errors.Join(err, os.MkdirAll(cmd.Dir, 0o755)); err != nil {

@@ -29,6 +29,8 @@ themselves: it lasts from Yield, or from the kill, until a copy has returned fro
   drain, kill   the node with the most leaders is drained, or killed
   status        the duration of cairn status, also with a killed and with a hanging node (Cairn only)
   join          some shards become large and others hot, and then a node joins (Cairn only)
+  repair        a node is lost, and its copies are restored at --rate; compared with plain copying (Cairn only)
+  grow          three nodes join; the moved bytes are compared with the fewest possible (Cairn only)
   decommission  a node is removed (Cairn only)
   routes        --followers clients follow the routes on one node, and two others are killed in turn (Cairn only)`
 
@@ -47,7 +49,7 @@ type manager interface {
 type options struct {
 	*suite.Env
 	nodes, shards, followers  int
-	largeShardBytes           int
+	shardBytes, copyRate      int
 	writeInterval, settleTime time.Duration
 	parts, managers           []string
 	table                     *report.Table
@@ -58,6 +60,7 @@ type database struct {
 	*options
 	topology
 	subject, dir string
+	executable   string // of the nodes, if it is not this program
 	manager      manager
 	etcdServers  *suite.Cluster           // nil with Cairn
 	processes    map[int]*cluster.Process // of the running nodes
@@ -75,15 +78,16 @@ func Suite() suite.Suite {
 		Method:  method,
 		Rounds:  1,
 		Length:  30 * time.Second,
-		Quick:   "--shards=30 --followers=10 --large-bytes=4096 --settle=2s --length=2s",
+		Quick:   "--shards=30 --followers=10 --bytes=4096 --settle=2s --length=2s",
 		Flags: func(f *pflag.FlagSet) {
-			f.StringSliceVar(&o.parts, "parts", partNames(), "measurements to make")
-			f.StringSliceVar(&o.managers, "managers", []string{"cairn", "etcd"}, "managers to compare")
+			f.StringSliceVar(&o.parts, "parts", []string{"idle", "drain", "kill"}, "measurements to make")
+			f.StringSliceVar(&o.managers, "managers", []string{"cairn", "etcd"}, "managers to compare, also last-release")
 			f.IntVar(&o.nodes, "nodes", 5, "number of nodes")
 			f.IntVar(&o.shards, "shards", 1000, "number of shards")
 			f.IntVar(&o.followers, "followers", 1000, "number of clients that follow the routes")
-			f.IntVar(&o.largeShardBytes, "large-bytes", 1<<20, "size of the large shards before the join")
-			f.DurationVar(&o.writeInterval, "every", 500*time.Millisecond, "interval between the writes to a shard")
+			f.IntVar(&o.shardBytes, "bytes", 1<<20, "mean size of a shard in repair and grow, and of a large one in join")
+			f.IntVar(&o.copyRate, "rate", 2<<20, "bytes per second that a node may send in a repair")
+			f.DurationVar(&o.writeInterval, "every", 500*time.Millisecond, "interval between writes to a shard; 0: none")
 			f.DurationVar(&o.settleTime, "settle", 15*time.Second, "time without moves that precedes each part")
 		},
 		Run: o.compare,
@@ -91,18 +95,27 @@ func Suite() suite.Suite {
 }
 
 func partNames() []string {
-	return []string{"idle", "drain", "kill", "status", "join", "decommission", "routes"}
+	return []string{"idle", "drain", "kill", "status", "join", "decommission", "routes", "repair", "grow"}
 }
 
 func (o *options) compare(ctx context.Context, env *suite.Env) error {
 	partsErr := suite.CheckChoices("parts", o.parts, partNames()...)
-	if err := errors.Join(partsErr, suite.CheckChoices("managers", o.managers, "cairn", "etcd")); err != nil {
+	managersErr := suite.CheckChoices("managers", o.managers, suite.Cairn, suite.LastRelease, "etcd")
+	if err := errors.Join(partsErr, managersErr); err != nil {
 		return err
+	}
+	addsNodes := func(part string) bool { return part == "join" || part == "routes" }
+	if slices.Contains(o.parts, "grow") && slices.ContainsFunc(o.parts, addsNodes) {
+		return errors.New("the part grow needs all spare nodes: run join and routes separately")
 	}
 	if o.nodes < copiesPerShard || o.shards <= o.nodes || o.followers < 1 {
 		return fmt.Errorf("the suite needs at least %d nodes, more shards than nodes, and a follower", copiesPerShard)
 	}
-	o.Env, o.table = env, env.NewTable(fmt.Sprintf("%d shards on %d nodes", o.shards, o.nodes), "etcd")
+	baseline := "etcd"
+	if !slices.Contains(o.managers, baseline) {
+		baseline = suite.LastRelease
+	}
+	o.Env, o.table = env, env.NewTable(fmt.Sprintf("%d shards on %d nodes", o.shards, o.nodes), baseline)
 	for round := range env.Rounds {
 		for _, name := range o.managers {
 			db := &database{options: o, subject: name, dir: filepath.Join(env.Dir, fmt.Sprint(name, "-", round+1))}
@@ -126,10 +139,13 @@ func (db *database) run(ctx context.Context) (err error) {
 		"kill":  db.killBusiest,
 	}
 	db.manager = &etcdManager{db: db}
-	if db.subject == "cairn" {
+	if db.subject != "etcd" {
 		m := &cairnManager{db: db}
 		db.manager, parts["join"], parts["decommission"] = m, m.join, m.decommission
-		parts["status"], parts["routes"] = m.status, m.routes
+		parts["status"], parts["repair"], parts["grow"] = m.status, m.repair, m.grow
+		if db.subject == suite.Cairn {
+			parts["routes"] = m.routes
+		}
 	}
 	db.topology, err = newTopology(db.nodes, db.shards)
 	if err != nil {
