@@ -39,6 +39,11 @@ func FirstSets(s *Snapshot, keyspace base.KeyspaceID, ranges int) (sets [][]base
 			f.add(&chosen[i], uses(i))
 		}
 	}
+	if f.sharingCost > 0 {
+		usedMore := ranges % len(chosen)
+		f.spreadFollowers(chosen[:usedMore])
+		f.spreadFollowers(chosen[usedMore:])
+	}
 	for _, c := range chosen {
 		var ids []base.NodeID
 		for _, n := range c.slice() {

@@ -2,6 +2,8 @@ package allocator_test
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 	"testing"
 
@@ -63,5 +65,36 @@ func TestFirstSetsPreferFaultyNodeToCordonedOne(t *testing.T) {
 	s.SetNode(allocator.Node{ID: 2, State: allocator.Active, Faults: down})
 	if got := fmt.Sprint(allocator.FirstSets(s, base.FirstFreeID, 2)); strings.Contains(got, "n1") {
 		t.Errorf("got the sets %s, want none with the cordoned n1", got)
+	}
+}
+
+// A drain or a failover passes a node's leaders to its followers, and the leaders send the data in a repair.
+func TestFirstSetsSpreadTheFollowersOfEachLeader(t *testing.T) {
+	for _, c := range []struct {
+		zones         string // one letter for each node
+		ranges, peers int    // peers is the number of nodes that may follow a leader
+	}{
+		{"aaaaa", 1000, 4},
+		{"aaaaaaaaa", 2400, 8},
+		{"aabbcc", 96, 4},
+		{"aaabbbccc", 1000, 6},
+	} {
+		s := allocator.NewSnapshot()
+		s.SetPolicy(allocator.Policy{Default: allocator.Placement{Replicas: 3}, ScatterWidth: 12})
+		for i, zone := range c.zones {
+			locality := []allocator.Tier{{Key: "zone", Value: string(zone)}}
+			s.SetNode(allocator.Node{ID: base.NodeID(i + 1), State: allocator.Active, Locality: locality})
+		}
+		sets, shared := allocator.FirstSets(s, base.FirstFreeID, c.ranges), map[[2]base.NodeID]int{}
+		for i := range c.ranges {
+			members := sets[i%len(sets)]
+			for _, follower := range members[1:] {
+				shared[[2]base.NodeID{members[0], follower}]++
+			}
+		}
+		mean := 2 * float64(c.ranges) / float64(len(c.zones)*c.peers)
+		if most := slices.Max(slices.Collect(maps.Values(shared))); float64(most) > 1.1*mean+1 {
+			t.Errorf("%+v: a node follows one leader in %d ranges, want about %.0f", c, most, mean)
+		}
 	}
 }
