@@ -298,13 +298,19 @@ type Storage interface {
 // Throttler is an optional interface of a Storage. It lets Cairn limit copying to the policy snapshot_rate, and lower
 // the rate while Vitals.Traffic shows that the database's clients suffer.
 type Throttler interface {
-	// LimitCopying limits the total rate at which this node transfers the existing data of new copies. The limit is
-	// above 0, may change every second, and applies to the transfers that are running. It does not apply to the
-	// replication of new writes. Cairn gives both ends of a transfer the lower of their rates, so pacing one suffices.
+	// LimitCopying limits the rate at which this node transfers the existing data of new copies. Pace your transfers at
+	// one end, and use only the rate of that end: each rate already respects the node at the other end. The rates may
+	// change every second, and apply to the transfers that are running, but not to the replication of new writes.
 	//
 	// Exceed the limit rather than let a transfer fail. Keep lowering Follower.BytesLeft meanwhile, or Cairn takes a
 	// slow transfer for one that has stalled.
-	LimitCopying(ctx context.Context, bytesPerSecond int64) error
+	LimitCopying(ctx context.Context, rates CopyRates) error
+}
+
+// CopyRates are the limits for all transfers of a node together, in bytes per second. Both are above 0.
+type CopyRates struct {
+	Send    int64 // for a storage that paces the source of a transfer
+	Receive int64 // for a storage that paces the new copy; it is lower while several nodes share a source
 }
 
 // Supervisor is an optional interface of a Storage that starts and stops a database server for each copy.

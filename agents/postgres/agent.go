@@ -354,8 +354,8 @@ func (a *Agent) AdvanceStamps(context.Context) (map[shard.ID]shard.Stamp, error)
 }
 
 // LimitCopying implements shard.Throttler. The limit also applies to the clones that are running.
-func (a *Agent) LimitCopying(ctx context.Context, bytesPerSecond int64) error {
-	return a.machine.Throttle.LimitCopying(ctx, bytesPerSecond)
+func (a *Agent) LimitCopying(_ context.Context, rates shard.CopyRates) error {
+	return a.machine.Throttle.SetLimit(rates.Receive)
 }
 
 // call runs f, serialized with all other calls for the copy. It fails if the copy was released, or has accepted an

@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -17,8 +18,8 @@ import (
 const senderTitle = "-rdb-to-"
 
 // LimitCopying implements shard.Throttler. The limit applies to the data that the primaries on this node send.
-func (a *Agent) LimitCopying(ctx context.Context, bytesPerSecond int64) error {
-	return a.throttle.LimitCopying(ctx, bytesPerSecond)
+func (a *Agent) LimitCopying(_ context.Context, rates shard.CopyRates) error {
+	return a.throttle.SetLimit(rates.Send)
 }
 
 // sending returns the full synchronizations of a primary with the given settings.

@@ -3049,11 +3049,13 @@ func (x *WatchResponse) GetShards() []uint32 {
 	return nil
 }
 
+// LimitCopyingRequest is shard.CopyRates.
 type LimitCopyingRequest struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	BytesPerSecond int64                  `protobuf:"varint,1,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state                 protoimpl.MessageState `protogen:"open.v1"`
+	ReceiveBytesPerSecond int64                  `protobuf:"varint,1,opt,name=receive_bytes_per_second,json=receiveBytesPerSecond,proto3" json:"receive_bytes_per_second,omitempty"`
+	SendBytesPerSecond    int64                  `protobuf:"varint,2,opt,name=send_bytes_per_second,json=sendBytesPerSecond,proto3" json:"send_bytes_per_second,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *LimitCopyingRequest) Reset() {
@@ -3086,9 +3088,16 @@ func (*LimitCopyingRequest) Descriptor() ([]byte, []int) {
 	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{50}
 }
 
-func (x *LimitCopyingRequest) GetBytesPerSecond() int64 {
+func (x *LimitCopyingRequest) GetReceiveBytesPerSecond() int64 {
 	if x != nil {
-		return x.BytesPerSecond
+		return x.ReceiveBytesPerSecond
+	}
+	return 0
+}
+
+func (x *LimitCopyingRequest) GetSendBytesPerSecond() int64 {
+	if x != nil {
+		return x.SendBytesPerSecond
 	}
 	return 0
 }
@@ -5795,9 +5804,10 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"conditions\"\x0e\n" +
 	"\fWatchRequest\"'\n" +
 	"\rWatchResponse\x12\x16\n" +
-	"\x06shards\x18\x01 \x03(\rR\x06shards\"?\n" +
-	"\x13LimitCopyingRequest\x12(\n" +
-	"\x10bytes_per_second\x18\x01 \x01(\x03R\x0ebytesPerSecond\"\x16\n" +
+	"\x06shards\x18\x01 \x03(\rR\x06shards\"\x81\x01\n" +
+	"\x13LimitCopyingRequest\x127\n" +
+	"\x18receive_bytes_per_second\x18\x01 \x01(\x03R\x15receiveBytesPerSecond\x121\n" +
+	"\x15send_bytes_per_second\x18\x02 \x01(\x03R\x12sendBytesPerSecond\"\x16\n" +
 	"\x14LimitCopyingResponse\"i\n" +
 	"\x13PrepareYieldRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +

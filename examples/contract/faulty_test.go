@@ -33,7 +33,7 @@ type faults struct {
 
 	// The following fields record Cairn's calls.
 	latest  shard.Copy
-	limit   int64
+	rates   shard.CopyRates
 	traffic shard.Traffic // grows by 100 requests with each call of Vitals
 }
 
@@ -129,8 +129,8 @@ func (f *faulty) Vitals(context.Context) (shard.Vitals, error) {
 	return shard.Vitals{Traffic: &now.traffic}, nil
 }
 
-func (f *faulty) LimitCopying(_ context.Context, limit int64) error {
-	f.with(func(f *faults) { f.limit = limit })
+func (f *faulty) LimitCopying(_ context.Context, rates shard.CopyRates) error {
+	f.with(func(f *faults) { f.rates = rates })
 	return nil
 }
 

@@ -142,7 +142,7 @@ func TestCopyingShowsProgressAndYieldsToSlowClients(t *testing.T) {
 	awaitLimit := func(mib int64) {
 		t.Helper()
 		d.await(fmt.Sprintf("both ends copy at %d MiB/s", mib), func() bool {
-			return source.with(nil).limit == mib<<20 && receiver.with(nil).limit == mib<<20
+			return source.with(nil).rates.Send == mib<<20 && receiver.with(nil).rates.Receive == mib<<20
 		})
 	}
 	d.move(leader, followers[0], spares[0])
@@ -151,6 +151,11 @@ func TestCopyingShowsProgressAndYieldsToSlowClients(t *testing.T) {
 		awaitLimit(64)
 		end.with(func(f *faults) { f.latency = time.Second })
 		awaitLimit(8)
+		if end == source {
+			d.await("the slow source does not limit what the receiver sends to others", func() bool {
+				return receiver.with(nil).rates == shard.CopyRates{Send: 64 << 20, Receive: 8 << 20}
+			})
+		}
 		end.with(func(f *faults) { f.latency = time.Millisecond })
 	}
 	for _, f := range d.storages {

@@ -29,21 +29,25 @@ func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer
 		return m.Voter && m.Replica == req.Fetch.Replica
 	})
 	r.mu.Unlock()
-	part, size := &kvpb.SnapshotResponse{Throttled: !isVoter}, 0
+	send := func(part *kvpb.SnapshotResponse) error {
+		if !isVoter {
+			d.awaitRateLimit(rpc.Context(), proto.Size(part))
+		}
+		return rpc.Send(part)
+	}
+	part, size := &kvpb.SnapshotResponse{}, 0
 	for v := range d.encodedItems(snap, extents) {
 		part.Items, part.Checksum = append(part.Items, slices.Clone(v)), crc32.Update(part.Checksum, crc32.IEEETable, v)
 		size += len(v)
 		if size > batchBytes {
-			d.awaitRateLimit(rpc.Context(), part)
-			if err := rpc.Send(part); err != nil {
+			if err := send(part); err != nil {
 				return err
 			}
-			part, size = &kvpb.SnapshotResponse{Throttled: !isVoter, Checksum: part.Checksum}, 0
+			part, size = &kvpb.SnapshotResponse{Checksum: part.Checksum}, 0
 		}
 	}
 	part.Meta = meta
-	d.awaitRateLimit(rpc.Context(), part)
-	return rpc.Send(part)
+	return send(part)
 }
 
 // startSnapshot receives a snapshot in the background, and then fetches again.
@@ -66,7 +70,6 @@ func (r *replica) startSnapshot(conn *grpc.ClientConn) {
 		for part := (&kvpb.SnapshotResponse{}); err == nil && part.Meta == nil; {
 			sum := part.Checksum
 			if part, err = rpc.Recv(); err == nil {
-				r.db.awaitRateLimit(ctx, part)
 				err = r.install(ctx, part, sum)
 			}
 			if err == nil && sum == 0 { // this was the first part

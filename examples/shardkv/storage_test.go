@@ -192,18 +192,18 @@ func TestLostCopyCountsOnlyWhenComplete(t *testing.T) {
 	}
 	c.goal.Members[1].Voter, c.goal.Members[2].Voter = false, false // only learners are throttled
 	c.check(c.leader.Confirm(c.ctx, c.goalOf(0)))
-	c.check(c.dbs[1].LimitCopying(c.ctx, 1))
+	c.follow(2)
+	c.awaitCaughtUp(2, true)
+	c.check(c.leader.LimitCopying(c.ctx, shard.CopyRates{Send: 1, Receive: 1}))
 	c.goal.Lost = true
 	c.follow(1)
 	c.goal.Lost = false
-	c.follow(2)
-	c.awaitCaughtUp(2, true)
 	partial := shard.Held{Position: c.status(c.leader).Held.Position}
 	await(t, c.ctx, "the slow copy to report the leader's position", func() bool {
 		return c.status(c.dbs[1]).Held == partial
 	})
 	c.awaitCaughtUp(1, false)
-	c.check(c.dbs[1].LimitCopying(c.ctx, 1<<30))
+	c.check(c.leader.LimitCopying(c.ctx, shard.CopyRates{Send: 1 << 30, Receive: 1}))
 	c.awaitCaughtUp(1, true)
 	c.elect(1, 0)
 	c.wantKeys("a", "b")

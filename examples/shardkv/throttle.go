@@ -5,36 +5,34 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
-	"github.com/cairndb/cairn/examples/shardkv/kvpb"
+	"github.com/cairndb/cairn/shard"
 )
 
 // throttle implements shard.Throttler.
 type throttle struct {
 	mu   sync.Mutex
 	rate int64     // bytes per second
-	next time.Time // when the next part of a snapshot may be transferred
+	next time.Time // when the next part of a snapshot may be sent
 }
 
-// LimitCopying sets the rate at which snapshots for new copies are transferred.
-func (t *throttle) LimitCopying(_ context.Context, bytesPerSecond int64) error {
+// LimitCopying sets the rate at which snapshots for new copies are sent.
+func (t *throttle) LimitCopying(_ context.Context, rates shard.CopyRates) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if wait := time.Until(t.next); wait > 0 { // the last part is paid for at the new rate
-		t.next = time.Now().Add(time.Duration(float64(wait) * float64(t.rate) / float64(bytesPerSecond)))
+		t.next = time.Now().Add(time.Duration(float64(wait) * float64(t.rate) / float64(rates.Send)))
 	}
-	t.rate = bytesPerSecond
+	t.rate = rates.Send
 	return nil
 }
 
-// awaitRateLimit waits until the rate limit allows a part of a snapshot, or ctx ends.
-func (t *throttle) awaitRateLimit(ctx context.Context, part *kvpb.SnapshotResponse) {
-	for admitted := !part.Throttled; !admitted && ctx.Err() == nil; {
+// awaitRateLimit waits until the rate limit allows the given number of bytes, or ctx ends.
+func (t *throttle) awaitRateLimit(ctx context.Context, bytes int) {
+	for admitted := false; !admitted && ctx.Err() == nil; {
 		t.mu.Lock()
 		wait := time.Until(t.next)
 		if wait <= 0 {
-			admitted, t.next = true, time.Now().Add(time.Duration(proto.Size(part))*time.Second/time.Duration(t.rate))
+			admitted, t.next = true, time.Now().Add(time.Duration(bytes)*time.Second/time.Duration(t.rate))
 		}
 		t.mu.Unlock()
 		sleep(ctx, min(wait, retryPause)) // the rate may rise

@@ -19,8 +19,9 @@ import (
 )
 
 // copyRate sets the rate at which one storage copies data to new copies. Each node finds a rate that its clients
-// tolerate. A storage may pace a transfer at either end, so its limit is the lowest of its node's rate and the rates of
-// the nodes at the other ends. A source divides its rate among the nodes that receive from it.
+// tolerate. A storage may pace a transfer at either end, so it gets a limit for each. The limit is the lowest of its
+// node's rate and the rates of the nodes at the other ends. A source divides its rate among the nodes that receive from
+// it. That share must not limit what those nodes send, because in a repair all nodes both send and receive.
 type copyRate struct {
 	host     *host
 	registry *registry
@@ -29,7 +30,7 @@ type copyRate struct {
 	// Only the goroutine of the monitor uses these fields.
 	meter    traffic.Meter
 	throttle scheduler.Throttle
-	limit    int64 // that the storage has accepted
+	rates    shard.CopyRates // that the storage has accepted
 
 	agentIsNew atomic.Bool // an agent has attached since the limit was last sent
 
@@ -37,14 +38,19 @@ type copyRate struct {
 	own        uint64 // the rate of throttle, in bytes per second; 0 if the storage has none
 	overloaded string // see scheduler.Throttle.Overloaded
 	// These maps have the recent requests of other nodes, and the recent answers to this node's requests.
-	askers  map[base.NodeID]peerRate
-	answers map[base.NodeID]peerRate
+	askers  map[transferEnd]peerRate
+	answers map[transferEnd]peerRate
+}
+
+// transferEnd describes a node that this one receives from, or sends to.
+type transferEnd struct {
+	node     base.NodeID
+	isSource bool
 }
 
 // peerRate is a request or an answer of another node. It counts for peerRateTTL.
 type peerRate struct {
 	at             time.Time
-	receives       bool   // of a request
 	bytesPerSecond uint64 // of an answer
 }
 
@@ -53,8 +59,8 @@ func newCopyRate(h *host, reg *registry, g *localGroup) *copyRate {
 		host:     h,
 		registry: reg,
 		group:    g,
-		askers:   map[base.NodeID]peerRate{},
-		answers:  map[base.NodeID]peerRate{},
+		askers:   map[transferEnd]peerRate{},
+		answers:  map[transferEnd]peerRate{},
 	}
 }
 
@@ -82,15 +88,19 @@ func (r *copyRate) update(copying []shard.ID) {
 	r.askPeers(copying)
 
 	r.mu.Lock()
-	isOutdated := func(_ base.NodeID, p peerRate) bool { return time.Since(p.at) > peerRateTTL }
+	isOutdated := func(_ transferEnd, p peerRate) bool { return time.Since(p.at) > peerRateTTL }
 	maps.DeleteFunc(r.askers, isOutdated)
 	maps.DeleteFunc(r.answers, isOutdated)
 	r.own = r.throttle.ObserveClients(sample, len(copying)+len(r.askers) > 0, cluster)
 	wasOverloaded := r.overloaded != ""
 	r.overloaded = r.throttle.Overloaded()
-	limit := r.own
-	for _, p := range r.answers {
-		limit = min(limit, p.bytesPerSecond)
+	rates := shard.CopyRates{Send: int64(r.own), Receive: int64(r.own)}
+	for end, p := range r.answers {
+		if end.isSource {
+			rates.Receive = min(rates.Receive, int64(p.bytesPerSecond))
+		} else {
+			rates.Send = min(rates.Send, int64(p.bytesPerSecond))
+		}
 	}
 	r.mu.Unlock()
 
@@ -98,12 +108,12 @@ func (r *copyRate) update(copying []shard.ID) {
 		r.host.logger.Info("copying at the lowest rate", "group", r.group.Name, "reason", reason)
 	}
 	if r.agentIsNew.Swap(false) { // it may need the limit before it starts to copy
-		r.limit = 0
+		r.rates = shard.CopyRates{}
 	}
 	ctx, cancel := context.WithTimeout(r.host.ctx, statusTimeout)
 	defer cancel()
-	if (len(copying) > 0 || int64(limit) != r.limit) && storage.LimitCopying(ctx, int64(limit)) == nil {
-		r.limit = int64(limit)
+	if (len(copying) > 0 || rates != r.rates) && storage.LimitCopying(ctx, rates) == nil {
+		r.rates = rates
 	}
 }
 
@@ -117,7 +127,7 @@ func (r *copyRate) overloadReason() string {
 // askPeers asks the nodes at the other ends of the transfers for their rates. It does not wait for the answers. A
 // receiver asks all nodes with a copy, because only its storage knows which of them it reads.
 func (r *copyRate) askPeers(copying []shard.ID) {
-	receivesFrom := map[base.NodeID]bool{}
+	var ends []transferEnd
 	for _, id := range copying[:min(len(copying), maxPacedShards)] {
 		c := r.registry.owner(shardName{r.group.Name, id})
 		if c == nil {
@@ -127,26 +137,28 @@ func (r *copyRate) askPeers(copying []shard.ID) {
 		receives := len(st.Followers) == 0
 		for _, replica := range c.descriptor().GetReplicas() {
 			node := base.NodeID(replica.NodeId)
-			if node != r.host.node && replica.Kind != desc.Witness && !follower(&st, replica).CaughtUp {
-				receivesFrom[node] = receivesFrom[node] || receives
+			end := transferEnd{node: node, isSource: receives}
+			if node != r.host.node && replica.Kind != desc.Witness && !follower(&st, replica).CaughtUp &&
+				!slices.Contains(ends, end) {
+				ends = append(ends, end)
 			}
 		}
 	}
-	for _, node := range slices.Sorted(maps.Keys(receivesFrom)) {
-		r.host.spawn(func() { r.ask(node, receivesFrom[node]) })
+	for _, end := range ends {
+		r.host.spawn(func() { r.ask(end) })
 	}
 }
 
-func (r *copyRate) ask(node base.NodeID, receives bool) {
-	req := &nodepb.ReadCopyRateRequest{Group: r.group.Name, NodeId: uint64(r.host.node), Receives: receives}
+func (r *copyRate) ask(end transferEnd) {
+	req := &nodepb.ReadCopyRateRequest{Group: r.group.Name, NodeId: uint64(r.host.node), Receives: end.isSource}
 	ctx, cancel := context.WithTimeout(r.host.ctx, statusTimeout)
 	defer cancel()
 	// A node that is down has no clients that could suffer.
-	resp, _ := nodepb.NewShardsClient(r.host.router.Conn(node)).ReadCopyRate(ctx, req)
+	resp, _ := nodepb.NewShardsClient(r.host.router.Conn(end.node)).ReadCopyRate(ctx, req)
 	if resp.GetBytesPerSecond() > 0 {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		r.answers[node] = peerRate{at: time.Now(), bytesPerSecond: resp.BytesPerSecond}
+		r.answers[end] = peerRate{at: time.Now(), bytesPerSecond: resp.BytesPerSecond}
 	}
 }
 
@@ -154,13 +166,13 @@ func (r *copyRate) ask(node base.NodeID, receives bool) {
 func (r *copyRate) answer(req *nodepb.ReadCopyRateRequest) (bytesPerSecond uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.askers[base.NodeID(req.NodeId)] = peerRate{at: time.Now(), receives: req.Receives}
+	r.askers[transferEnd{node: base.NodeID(req.NodeId), isSource: !req.Receives}] = peerRate{at: time.Now()}
 	if !req.Receives {
 		return r.own
 	}
 	var receivers uint64
-	for _, p := range r.askers {
-		if p.receives {
+	for end := range r.askers {
+		if !end.isSource {
 			receivers++
 		}
 	}

@@ -88,7 +88,8 @@ func (a *server) LimitCopying(
 	if !ok {
 		return a.UnimplementedAgentServer.LimitCopying(ctx, req)
 	}
-	return &agentpb.LimitCopyingResponse{}, t.LimitCopying(ctx, req.BytesPerSecond)
+	rates := shard.CopyRates{Send: req.SendBytesPerSecond, Receive: req.ReceiveBytesPerSecond}
+	return &agentpb.LimitCopyingResponse{}, t.LimitCopying(ctx, rates)
 }
 
 // PrepareYield implements agentpb.AgentServer.

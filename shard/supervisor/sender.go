@@ -14,7 +14,8 @@ import (
 )
 
 // Sender describes the child that a primary forks to send all its data to new replicas. The kit paces that child, and
-// reports its progress. To get a limit from Cairn, embed the Storage in a type that passes LimitCopying to Throttle.
+// reports its progress. To get a limit from Cairn, embed the Storage in a type whose LimitCopying passes the rate Send
+// to Throttle.
 type Sender struct {
 	Throttle *process.Throttle
 	// Title is a part of the child's command line that no other child of the server has.

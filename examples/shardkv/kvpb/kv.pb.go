@@ -933,8 +933,7 @@ type SnapshotResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Items         [][]byte               `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
 	Checksum      uint32                 `protobuf:"fixed32,2,opt,name=checksum,proto3" json:"checksum,omitempty"` // CRC-32 of all items so far
-	Throttled     bool                   `protobuf:"varint,3,opt,name=throttled,proto3" json:"throttled,omitempty"`
-	Meta          *Meta                  `protobuf:"bytes,4,opt,name=meta,proto3" json:"meta,omitempty"` // in the last response
+	Meta          *Meta                  `protobuf:"bytes,4,opt,name=meta,proto3" json:"meta,omitempty"`           // in the last response
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -981,13 +980,6 @@ func (x *SnapshotResponse) GetChecksum() uint32 {
 		return x.Checksum
 	}
 	return 0
-}
-
-func (x *SnapshotResponse) GetThrottled() bool {
-	if x != nil {
-		return x.Throttled
-	}
-	return false
 }
 
 func (x *SnapshotResponse) GetMeta() *Meta {
@@ -1290,11 +1282,10 @@ const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	"\bsnapshot\x18\x06 \x01(\bR\bsnapshotB\v\n" +
 	"\t_truncate\":\n" +
 	"\x0fSnapshotRequest\x12'\n" +
-	"\x05fetch\x18\x01 \x01(\v2\x11.shardkv.v1.FetchR\x05fetch\"\x88\x01\n" +
+	"\x05fetch\x18\x01 \x01(\v2\x11.shardkv.v1.FetchR\x05fetch\"j\n" +
 	"\x10SnapshotResponse\x12\x14\n" +
 	"\x05items\x18\x01 \x03(\fR\x05items\x12\x1a\n" +
-	"\bchecksum\x18\x02 \x01(\aR\bchecksum\x12\x1c\n" +
-	"\tthrottled\x18\x03 \x01(\bR\tthrottled\x12$\n" +
+	"\bchecksum\x18\x02 \x01(\aR\bchecksum\x12$\n" +
 	"\x04meta\x18\x04 \x01(\v2\x10.shardkv.v1.MetaR\x04meta\"\xd6\x03\n" +
 	"\x04Meta\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x16\n" +

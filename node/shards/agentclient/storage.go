@@ -86,11 +86,14 @@ func (a *Client) Check(ctx context.Context, id shard.ID) (shard.Conditions, erro
 }
 
 // LimitCopying implements shard.Throttler.
-func (a *Client) LimitCopying(ctx context.Context, bytesPerSecond int64) error {
+func (a *Client) LimitCopying(ctx context.Context, rates shard.CopyRates) error {
 	if a.LacksFeature(agentwire.FeatureThrottle) {
 		return errors.ErrUnsupported
 	}
-	_, err := a.client.LimitCopying(ctx, &agentpb.LimitCopyingRequest{BytesPerSecond: bytesPerSecond})
+	_, err := a.client.LimitCopying(ctx, &agentpb.LimitCopyingRequest{
+		SendBytesPerSecond:    rates.Send,
+		ReceiveBytesPerSecond: rates.Receive,
+	})
 	return err
 }
 

@@ -20,11 +20,11 @@ import (
 // reaches a tool that is already running, even one without an option for its rate. A process is never suspended for
 // more than 2 s at a time, so its connections survive.
 //
-// A Throttle implements shard.Throttler. The zero value has the default of the policy snapshot_rate. It is safe for
-// concurrent use, and works only on Linux.
+// The zero value has the default of the policy snapshot_rate. A Throttle is safe for concurrent use, and works only on
+// Linux.
 type Throttle struct {
 	mu        sync.Mutex
-	rate      int64     // bytes per second; 0 until LimitCopying is called
+	rate      int64     // bytes per second; 0 until SetLimit is called
 	credit    int64     // bytes that may be copied before the next pause; negative after a burst
 	settledAt time.Time // when credit was last updated
 }
@@ -47,8 +47,8 @@ type Transfer struct {
 // reaper is a shell script that kills a process group when its input ends, which happens when the agent dies.
 const reaper = `read -r line; kill -KILL "-$0"`
 
-// LimitCopying implements shard.Throttler.
-func (t *Throttle) LimitCopying(_ context.Context, bytesPerSecond int64) error {
+// SetLimit sets the rate. Pass it that one of the shard.CopyRates which applies to the paced processes.
+func (t *Throttle) SetLimit(bytesPerSecond int64) error {
 	if bytesPerSecond <= 0 {
 		return fmt.Errorf("invalid limit of %d bytes per second", bytesPerSecond)
 	}
@@ -58,7 +58,7 @@ func (t *Throttle) LimitCopying(_ context.Context, bytesPerSecond int64) error {
 	return nil
 }
 
-// Limit returns the present limit. known is false until LimitCopying has been called.
+// Limit returns the present limit. known is false until SetLimit has been called.
 func (t *Throttle) Limit() (bytesPerSecond int64, known bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

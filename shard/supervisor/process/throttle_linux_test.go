@@ -1,7 +1,6 @@
 package process
 
 import (
-	"context"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -25,7 +24,7 @@ func runPaced(t *testing.T, throttle *Throttle, transfer Transfer) *atomic.Int64
 func newThrottle(t *testing.T, bytesPerSecond int64) *Throttle {
 	t.Parallel()
 	throttle := &Throttle{}
-	if err := throttle.LimitCopying(context.Background(), bytesPerSecond); err != nil {
+	if err := throttle.SetLimit(bytesPerSecond); err != nil {
 		t.Fatal(err)
 	}
 	return throttle
@@ -49,7 +48,7 @@ func TestTransferIsNotStarvedAndGetsNewLimit(t *testing.T) {
 	await(t, "the first pause", func() bool { return written.Load() >= minStepBytes })
 	first := written.Load()
 	await(t, "the next step", func() bool { return written.Load() >= first+minStepBytes })
-	if err := throttle.LimitCopying(t.Context(), 1<<30); err != nil {
+	if err := throttle.SetLimit(1<<30); err != nil {
 		t.Fatal(err)
 	}
 	await(t, "more than the steps would allow", func() bool { return written.Load() > first+24<<20 })
