@@ -13,6 +13,9 @@ const (
 	// estimateInterval is the minimum interval between updates of an operation's record that change only its estimate.
 	// Each update is a write to `sys`.
 	estimateInterval = 5 * time.Second // varies in [time.Second, 5 * time.Second]
+	// drainProgressInterval is the minimum interval between updates of a drain's record that change only its figures.
+	// Each hand-over would otherwise cause a write to `sys`, after which all nodes read the operations again.
+	drainProgressInterval = 500 * time.Millisecond
 	// SettleTime is how long a scheduler's earlier decisions may still move replicas or leaders to a node after it was
 	// cordoned, drained or marked as leaving. Assignments expire after a few seconds without renewal, and the index
 	// lags slightly.

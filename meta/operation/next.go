@@ -3,6 +3,7 @@ package operation
 import (
 	"fmt"
 	"slices"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -224,16 +225,22 @@ func recordProgress(op *metapb.Operation, cluster *ClusterState, pace *Pace, m r
 			op.EstimateMicros = pace.Estimate(cluster.Now)
 		}
 	})
-	if proto.Equal(withoutWriteMetadata(next), withoutWriteMetadata(op)) ||
-		op.Total > 0 && next.Left == op.Left && next.Waiting == op.Waiting && !estimateIsStale(op, cluster) {
+	if proto.Equal(withoutWriteMetadata(next), withoutWriteMetadata(op)) || mayDelayUpdate(op, next, cluster) {
 		return Change{}
 	}
 	return Change{Op: next}
 }
 
-// estimateIsStale reports whether the record may be written again just to update its estimate.
-func estimateIsStale(op *metapb.Operation, cluster *ClusterState) bool {
-	return cluster.NowMicros-op.ChangedUnixMicros >= estimateInterval.Microseconds()
+// mayDelayUpdate reports whether the record is so recent that it need not be written just to update its figures.
+func mayDelayUpdate(op, next *metapb.Operation, cluster *ClusterState) bool {
+	age := time.Duration(cluster.NowMicros-op.ChangedUnixMicros) * time.Microsecond
+	switch {
+	case op.Total == 0 || next.Waiting != op.Waiting:
+		return false
+	case next.Left == op.Left:
+		return age < estimateInterval
+	}
+	return op.Kind == drain && 0 <= age && age < drainProgressInterval // the previous writer's clock may be ahead
 }
 
 // withoutWriteMetadata returns the record without the fields that change with each write.

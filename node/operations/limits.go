@@ -41,6 +41,8 @@ const (
 	// operationPoll is the interval at which the progress of operations is checked. It is short, because operators
 	// watch the progress.
 	operationPoll = time.Second // varies in [250 * time.Millisecond, 3 * time.Second]
+	// drainPoll replaces operationPoll while a drain makes progress, because most drains take only about a second.
+	drainPoll = 50 * time.Millisecond // varies in [20 * time.Millisecond, time.Second]
 	// The pause after a scan of the whole index is
 	//
 	//	scanPauseFactor × min(duration of the scan, scanTimePerRange × number of ranges)

@@ -119,6 +119,9 @@ func (d *moveDriver) nextStep(op *metapb.Operation) time.Duration {
 	if op.Kind == metapb.OperationKind_OPERATION_KIND_HOLD {
 		return max(d.pace[op.OpId].HoldLeft(op, d.cfg.Store.Now()), operationPoll)
 	}
+	if op.Kind == metapb.OperationKind_OPERATION_KIND_DRAIN && !d.pace[op.OpId].Stalled(d.cfg.Store.Now()) {
+		return drainPoll
+	}
 	return operationPoll
 }
 

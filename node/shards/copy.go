@@ -97,7 +97,13 @@ func newLocalCopy(h *host, reg *registry, r *metapb.ShardCopy) *localCopy {
 		successors:  &c.successors,
 		prober:      &c.prober,
 	}
-	c.handOver = handOver{copy: state, successors: &c.successors, blockage: &c.blockage, fencer: &c.fencer}
+	c.handOver = handOver{
+		copy:       state,
+		registry:   reg,
+		successors: &c.successors,
+		blockage:   &c.blockage,
+		fencer:     &c.fencer,
+	}
 	c.cutter = cutter{copy: state, inSync: &c.inSync}
 	c.policy = policySteps{copy: state, inSync: &c.inSync, handOver: &c.handOver}
 	c.backups = backups{copy: state}

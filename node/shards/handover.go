@@ -21,6 +21,7 @@ import (
 // handOver carries out a requested change of the leader.
 type handOver struct {
 	copy       *copyState
+	registry   *registry
 	successors *successors
 	blockage   *blockage
 	fencer     *fencer
@@ -307,6 +308,9 @@ func (h *handOver) acquireSlot(ctx context.Context) bool {
 		}
 	} else if c.host.store.Rate(c.id) > 0 {
 		weight = idleHandOvers // a shard in use takes as much room as this many idle ones
+		if c.host.isDraining() {
+			weight = max(1, weight/drainHandOvers(h.registry.len()))
+		}
 	}
 	assert.Debug(0 < weight && weight <= idleHandOvers, "a hand-over takes no room, or more than may exist")
 	c.mu.Lock()
@@ -321,6 +325,11 @@ func (h *handOver) acquireSlot(ctx context.Context) bool {
 	h.release = sync.OnceFunc(func() { c.host.handOvers.Release(weight) })
 	time.AfterFunc(handOverSlotTimeout, h.release)
 	return true
+}
+
+// drainHandOvers returns the number of busy shards that count as one while a node with so many copies is drained.
+func drainHandOvers(copies int) int64 {
+	return int64(min(max(copies/copiesPerDrainHandOver, 1), maxDrainHandOvers))
 }
 
 func (h *handOver) releaseSlot() {

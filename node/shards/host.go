@@ -145,3 +145,10 @@ func (h *host) awaitSettings(ctx context.Context, g *localGroup) error {
 func (h *host) hasOwners() bool {
 	return slices.ContainsFunc(h.groups, func(g *localGroup) bool { return g.IsDataless() })
 }
+
+// isDraining reports whether this node has to give up all of its leaders.
+func (h *host) isDraining() bool {
+	return h.stopping.Load() || slices.ContainsFunc(h.nodes.Nodes(), func(n *metapb.NodeRecord) bool {
+		return base.NodeID(n.NodeId) == h.node && n.Draining
+	})
+}

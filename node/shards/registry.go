@@ -69,6 +69,13 @@ func (reg *registry) stop() {
 	}
 }
 
+// len returns the number of copies, without the outdated ones.
+func (reg *registry) len() int {
+	reg.host.mu.Lock()
+	defer reg.host.mu.Unlock()
+	return len(reg.copies)
+}
+
 // find returns the copy of the shard that a range stands for now, or nil.
 func (reg *registry) find(id base.RangeID) *localCopy {
 	reg.host.mu.Lock()
