@@ -128,6 +128,9 @@ type Range struct {
 	Leader     base.NodeID // 0 if unknown
 	Bytes      int64
 	Load       float64 // requests per second that the leader serves
+	// Small reports that the range is known to be so small that a new replica arrives within milliseconds. Its move
+	// counts as 1/SmallMoves of a move towards Policy.MovesPerNode, and so does that of a range without data.
+	Small bool `json:",omitzero"`
 	// Needs is the space that another copy of a shard takes. If it is empty, a copy takes Bytes for UseData. The
 	// Snapshot does not copy the slice.
 	Needs []Need `json:",omitzero"`
@@ -304,6 +307,9 @@ type Decision struct {
 	InPlace bool        `json:",omitzero"`
 	// NeedsFit is set if the old copy still replicates. It then stays until the new copy could take over.
 	NeedsFit bool `json:",omitzero"`
+	// Source is the range's leader if there are Adds. It usually sends the data. Small is as in Range.
+	Source base.NodeID `json:",omitzero"`
+	Small  bool        `json:",omitzero"`
 }
 
 // BlockedGoal describes a goal that the planner cannot serve now, and gives the reason.

@@ -141,11 +141,23 @@ func (s *Snapshot) countMoves(u *inFlight, sign int) {
 	}
 	s.moves += sign * max(x.adds.size, x.removes.size)
 	for _, n := range x.adds.slice() {
-		s.nodes[n].moves += sign
+		s.nodes[n].moves += sign * u.decision.moveCost()
 	}
 	for _, n := range x.removes.slice() {
-		s.nodes[n].moves += sign
+		s.nodes[n].moves += sign * u.decision.moveCost()
 	}
+	if d := &u.decision; d.Source != 0 && !d.Small {
+		source := s.slotOf(d.Source)
+		s.nodes[source].sending += sign
+	}
+}
+
+// moveCost returns how much the decision counts towards the limit of each of its nodes. A full move costs SmallMoves.
+func (d *Decision) moveCost() int {
+	if d.Small {
+		return 1
+	}
+	return SmallMoves
 }
 
 // bucketOf returns the index of a goal's work queue in Snapshot.pending. Each goal has two buckets, and serves the

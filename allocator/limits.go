@@ -17,6 +17,10 @@ const (
 	MaxClassifiedPerPass = 50_000
 )
 
+// SmallMoves is the number of small replicas that count as one move of a node. Their moves mostly wait for round trips
+// and syncs, which concurrent moves share.
+const SmallMoves = 4
+
 // MaxObservers limits the observers of a range. It leaves room for all voters, and for a replica that replaces another.
 const MaxObservers = base.MaxReplicas - base.MaxVoters - 1
 

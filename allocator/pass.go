@@ -255,6 +255,7 @@ func (s *Snapshot) decision(v *view, change *proposal) Decision {
 	}
 	if change.adds.size > 0 {
 		d.Adds, d.Bytes = s.ids(change.adds.slice()), v.entry.bytes
+		d.Source, d.Small = s.idOf(v.entry.leader), v.isSmall()
 	}
 	if change.removes.size > 0 {
 		d.Removes = s.ids(change.removes.slice())
@@ -320,6 +321,8 @@ func (s *Snapshot) fillView(at row, v *view) {
 		}
 	}
 }
+
+func (v *view) isSmall() bool { return v.entry.small || v.rules.Dataless }
 
 func quorum(n int) int { return n/2 + 1 }
 

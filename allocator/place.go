@@ -69,21 +69,19 @@ const (
 	slowPace   = true  // a quarter of those limits applies
 )
 
-// movesPerNode returns the number of moves in which one node may take part at once.
+// movesPerNode returns the cost of the moves (see Decision.moveCost) at which a node takes part in no further move. A
+// large move may start just below that limit, so that a stream of small ones cannot keep it waiting.
 func (p *pass) movesPerNode(slow bool) int {
 	if slow {
-		return max(1, p.snap.policy.MovesPerNode/4)
+		return SmallMoves * max(1, p.snap.policy.MovesPerNode/4)
 	}
-	return p.snap.policy.MovesPerNode
+	return SmallMoves * p.snap.policy.MovesPerNode
 }
 
-// replicasPerMove returns how many arriving replicas count as one move of their new node. Replicas without data arrive
-// within milliseconds, and a node grants four times as many reservations for such small ones.
-func (p *Placement) replicasPerMove() int {
-	if p.Dataless {
-		return 4
-	}
-	return 1
+// isSourceSaturated reports whether the range's leader already sends as many replicas as one node may receive. All
+// transfers of a node share its rate, so another one would only occupy a receiver that an idle node could send to.
+func (p *pass) isSourceSaturated(v *view) bool {
+	return v.entry.leader != none && !v.isSmall() && p.snap.nodes[v.entry.leader].sending >= p.snap.policy.MovesPerNode
 }
 
 // movesLeft returns how many more moves the scheduler may start now.
@@ -128,7 +126,7 @@ func (p *pass) nodeRejection(q *search, at slot) reason {
 		return reasonNodeOverloaded
 	case storage == reasonStorageInDebt && (!q.allowOverloaded || q.lastResort) && q.goal != GoalRequested:
 		return storage
-	case !q.allowBusy && n.moves >= p.movesPerNode(q.slow)*q.view.rules.replicasPerMove():
+	case !q.allowBusy && n.moves >= p.movesPerNode(q.slow):
 		return reasonNodeBusy
 	}
 	return reasonNone
@@ -450,7 +448,7 @@ func (p *pass) replaceVoterBy(q *search, out slot, cause string) (*proposal, rea
 	switch n := &p.snap.nodes[out]; {
 	case p.movesLeft(q.slow) < 1:
 		return nil, reasonMoveLimit
-	case n.alive() && n.moves >= p.movesPerNode(q.slow):
+	case n.alive() && n.moves >= p.movesPerNode(q.slow), q.goal == GoalReplace && p.isSourceSaturated(v):
 		return nil, reasonSourceBusy
 	case !v.keepsQuorum(adds, removes):
 		return nil, p.quorumReason(v)

@@ -36,7 +36,7 @@ func (s *Snapshot) Put(r Range) {
 	}
 	e.id, e.keyspace, e.converted, e.generation = r.ID, r.Keyspace, r.Converted, r.Generation
 	e.bytes, e.load = max(0, r.Bytes), max(0, int64(r.Load*loadUnit))
-	e.partitioned, e.permanent = r.Partitioned, r.Permanent
+	e.partitioned, e.permanent, e.small = r.Partitioned, r.Permanent, r.Small
 	e.mode, e.paused, e.service, e.upstream = r.Mode, r.Paused, r.Service, r.Upstream
 	e.copySeconds = uint32(min(max(0, r.CopyTime/time.Second), math.MaxUint32))
 	e.rules = s.rulesFor(e)
@@ -198,7 +198,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 		MinCopies:  int(e.minCopies),
 		Load:       float64(e.load) / loadUnit,
 	}
-	r.Partitioned, r.Permanent = e.partitioned, e.permanent
+	r.Partitioned, r.Permanent, r.Small = e.partitioned, e.permanent, e.small
 	r.Mode, r.Paused, r.Service, r.Upstream = e.mode, e.paused, e.service, e.upstream
 	r.Leader, r.CopyTime = s.idOf(e.leader), time.Duration(e.copySeconds)*time.Second
 	for i := range e.numReplicas {

@@ -95,7 +95,8 @@ type node struct {
 	shardsLed   int64                 // the part of sum[dimLeaders] that is a database's shards
 	spans       [spanMeasures]spanSum // the partitioned shards, which shardCopies and shardsLed leave out
 	pools       []pool                // Pools, with the planner's corrections
-	moves       int                   // replicas that are arriving or leaving
+	moves       int                   // replicas that are arriving or leaving, in the unit of moveCost
+	sending     int                   // moves of large replicas whose Decision.Source is this node
 	shedding    int                   // number of pools that are almost full
 	overdue     int                   // number of placements whose FailedAfter has passed while the node is suspect
 	slowTooLong bool                  // slow for longer than the policy allows
@@ -143,6 +144,7 @@ type entry struct {
 	minCopies       uint8
 	flags           uint8
 	partitioned     bool
+	small           bool
 	permanent       bool
 	converted       bool
 	paused          bool

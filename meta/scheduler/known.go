@@ -166,6 +166,7 @@ func (s *Scheduler) updatePlanner(id base.RangeID) {
 	out := PlannerRange(r.desc)
 	out.Needs = r.needs
 	out.Leader, out.Bytes, out.Load, out.CopyTime = r.leader, r.bytes, r.load, r.copyTime
+	out.Small = r.reporter != 0 && r.bytes < ReserveSmallBytes && !r.desc.Shard.GetUnsettled()
 	out.Behind, out.Declined, out.Faults = r.behind, r.declined, s.copyFaults(r)
 	out.Busy, out.Refused = s.whyBusy(id, r), s.refusals[id].reasons
 	out.BackingUp, out.Unmeasured = r.backingUp, r.unmeasured || r.desc.Shard.GetUnsettled()

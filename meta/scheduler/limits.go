@@ -3,6 +3,7 @@ package scheduler
 import (
 	"time"
 
+	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/meta/load"
 )
 
@@ -39,8 +40,11 @@ const (
 	// DecideInterval is the interval between passes of the planner. A pass after a change takes less than 50 ms with a
 	// million ranges.
 	DecideInterval = time.Second
-	// decideSoon is the shorter interval that applies after a decision has ended or a node has joined.
-	decideSoon = 250 * time.Millisecond
+	// A shorter interval applies after a decision has ended or a node has changed, so that the next move follows
+	// without a gap. It is decideSoonPerRange × number of ranges, within [minDecideSoon, maxDecideSoon].
+	decideSoonPerRange = 10 * time.Microsecond
+	minDecideSoon      = 50 * time.Millisecond
+	maxDecideSoon      = 250 * time.Millisecond
 	// DecideGrace is how long a new scheduler only collects reports. It covers two rounds of reports, so that the
 	// scheduler knows the leaders before it moves a range.
 	DecideGrace = 5 * time.Second
@@ -115,7 +119,7 @@ const (
 	// A replica smaller than ReserveSmallBytes counts as only 1/ReserveSmallShare of a move against a node's limit,
 	// because it is sent within milliseconds.
 	ReserveSmallBytes = 1 << 20
-	ReserveSmallShare = 4
+	ReserveSmallShare = allocator.SmallMoves
 	// settleTime is how long a range that has worked may look troubled before its verdict shows that. A hand-over takes
 	// a second or two. Its new leader then polls its followers every two seconds, and reports as often.
 	settleTime = 8 * time.Second

@@ -127,16 +127,18 @@ func TestNewLeaderIsNotTreatedAsIdle(t *testing.T) {
 
 // The founders of a cluster do not serve until the first ranges have a second voter. So a scheduler that finds such a
 // range unchanged only waits for the reports of all nodes, even if it has taken over from another node. Otherwise it
-// also waits until the assignments of its predecessor have expired.
-func TestSchedulerOfNewClusterSkipsGracePeriod(t *testing.T) {
+// also waits until the assignments of its predecessor have expired, unless that would hold up a drain.
+func TestSchedulerSkipsGracePeriodForNewClusterOrDrain(t *testing.T) {
 	for name, c := range map[string]struct {
 		id         base.RangeID
 		generation uint64
+		draining   bool
 		skips      bool
 	}{
-		"unchanged first range": {base.RangeDefault, 1, true},
-		"changed first range":   {base.RangeDefault, 9, false},
-		"later range":           {100, 1, false},
+		"unchanged first range": {base.RangeDefault, 1, false, true},
+		"changed first range":   {base.RangeDefault, 9, false, false},
+		"later range":           {100, 1, false, false},
+		"draining leader":       {100, 1, true, true},
 	} {
 		d := scheduler.New(scheduler.Config{Node: 2, Instance: 1 << 16, Index: base.KeyspaceMeta})
 		r := &metapb.RangeDescriptor{
@@ -149,7 +151,7 @@ func TestSchedulerOfNewClusterSkipsGracePeriod(t *testing.T) {
 		d.Update(r)
 		active := metapb.NodeState_NODE_STATE_ACTIVE
 		d.SetNodes([]*metapb.NodeRecord{
-			{NodeId: 1, State: active},
+			{NodeId: 1, State: active, Draining: c.draining},
 			{NodeId: 2, State: active},
 			{NodeId: 3, State: active},
 		}, nil)

@@ -3,6 +3,7 @@ package scheduler
 import (
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
@@ -21,7 +22,7 @@ func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 	s.endSettling()
 	s.applyPendingLoads()
 	s.applyShardLoads()
-	if !s.hasPlanned && s.isClusterNew() && s.allReported() {
+	if !s.hasPlanned && (s.isClusterNew() || s.isAnyNodeDraining()) && s.allReported() {
 		s.nextPass = now
 	}
 	for _, id := range slices.Sorted(maps.Keys(s.pauses)) {
@@ -59,6 +60,17 @@ func (s *Scheduler) isClusterNew() bool {
 	return len(s.ranges) == 0 // the index of a new cluster lists the first ranges only after a moment
 }
 
+// isAnyNodeDraining reports whether a node has to give up its leaders. That may be why this scheduler has started, and
+// the drain must not stand still for DecideGrace.
+func (s *Scheduler) isAnyNodeDraining() bool {
+	for _, n := range s.nodes {
+		if n.record.Draining && len(n.leads) > 0 {
+			return true
+		}
+	}
+	return false
+}
+
 // allReported reports whether every node has reported the ranges that it leads.
 func (s *Scheduler) allReported() bool {
 	for _, n := range s.nodes {
@@ -72,7 +84,8 @@ func (s *Scheduler) allReported() bool {
 // planSoon moves the next pass forward, because there may be more to decide.
 func (s *Scheduler) planSoon() {
 	if s.hasPlanned {
-		s.nextPass = min(s.nextPass, max(s.now, s.lastPass.Add(decideSoon)))
+		interval := min(max(time.Duration(len(s.ranges))*decideSoonPerRange, minDecideSoon), maxDecideSoon)
+		s.nextPass = min(s.nextPass, max(s.now, s.lastPass.Add(interval)))
 	}
 }
 
@@ -82,8 +95,8 @@ func (s *Scheduler) plan() {
 	decisions, withheld := s.decide()
 	s.lastBlockedGoals = withheld
 	unseen := s.snap.Unprocessed() > 0
-	if unseen {
-		s.planSoon() // one pass looks only at part of the changes
+	if unseen || len(decisions) == s.policy.Moves {
+		s.planSoon() // one pass looks only at part of the changes, and makes a limited number of decisions
 	}
 	switch {
 	case len(decisions) > 0 || len(s.ledger) > 0 || unseen:

@@ -74,7 +74,7 @@ func (s *Scheduler) onWithdrawResponse(e *entry, responder base.NodeID, m *kvpb.
 		s.end(e, Withdrawn, fmt.Sprintf("confirmed by %s", responder))
 		s.pauseRange(e)
 	default: // a step is in flight, or the answer belongs to an earlier request
-		e.abandoned.nextSend = min(e.abandoned.nextSend, s.now.Add(decideSoon))
+		e.abandoned.nextSend = min(e.abandoned.nextSend, s.now.Add(maxDecideSoon))
 	}
 }
 

@@ -88,9 +88,7 @@ func (db *database) underLoad(ctx context.Context, hot []shard.ID, out *report.B
 	samplesByShard := make([]load.Samples, db.shards)
 	var writers sync.WaitGroup
 	for id := range shard.ID(db.shards) {
-		if db.writeInterval > 0 {
-			writers.Go(func() { samplesByShard[id] = db.writeShard(writing, id, db.writeRate(id, hot)) })
-		}
+		writers.Go(func() { samplesByShard[id] = db.writeShard(writing, id, db.writeRate(id, hot)) })
 	}
 	if err := load.Sleep(ctx, warmup); err != nil {
 		return err

@@ -69,12 +69,16 @@ func (m *cairnManager) repair(ctx context.Context, out *report.Block) error {
 	return errors.Join(err, m.cli(ctx, "policy", "set", "replace_after=default", "snapshot_rate=default"))
 }
 
-// lackingCopies returns the shards that have a copy on the lost node, or too few voters.
+// lackingCopies returns the shards that have too few voters on other nodes than the lost one.
 func (db *database) lackingCopies(lostNode uint64) (ids []shard.ID) {
 	for id := range shard.ID(db.shards) {
-		copies := db.routes.Route(id).Copies
-		isUnfinished := func(m shard.Member) bool { return m.Node == lostNode || !m.Voter }
-		if len(copies) < copiesPerShard || slices.ContainsFunc(copies, isUnfinished) {
+		voters := 0
+		for _, member := range db.routes.Route(id).Copies {
+			if member.Voter && member.Node != lostNode {
+				voters++
+			}
+		}
+		if voters < copiesPerShard {
 			ids = append(ids, id)
 		}
 	}

@@ -111,7 +111,7 @@ func routeOf(d *metapb.RangeDescriptor, endpoints map[uint64]string) client.Shar
 		Generation: d.Generation,
 	}
 	for _, r := range d.Replicas {
-		isVoter := r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER
+		isVoter, _ := desc.Votes(r.Role)
 		member := shard.Member{Replica: r.ReplicaId, Node: r.NodeId, Endpoint: endpoints[r.NodeId], Voter: isVoter}
 		route.Copies = append(route.Copies, member)
 	}

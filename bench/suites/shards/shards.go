@@ -81,13 +81,13 @@ func Suite() suite.Suite {
 		Quick:   "--shards=30 --followers=10 --bytes=4096 --settle=2s --length=2s",
 		Flags: func(f *pflag.FlagSet) {
 			f.StringSliceVar(&o.parts, "parts", []string{"idle", "drain", "kill"}, "measurements to make")
-			f.StringSliceVar(&o.managers, "managers", []string{"cairn", "etcd"}, "managers to compare, also last-release")
+			f.StringSliceVar(&o.managers, "managers", []string{"cairn", "etcd"}, "cairn, etcd or last-release")
 			f.IntVar(&o.nodes, "nodes", 5, "number of nodes")
 			f.IntVar(&o.shards, "shards", 1000, "number of shards")
 			f.IntVar(&o.followers, "followers", 1000, "number of clients that follow the routes")
-			f.IntVar(&o.shardBytes, "bytes", 1<<20, "mean size of a shard in repair and grow, and of a large one in join")
+			f.IntVar(&o.shardBytes, "bytes", 1<<20, "mean size of a shard in repair and grow; a large one in join")
 			f.IntVar(&o.copyRate, "rate", 2<<20, "bytes per second that a node may send in a repair")
-			f.DurationVar(&o.writeInterval, "every", 500*time.Millisecond, "interval between writes to a shard; 0: none")
+			f.DurationVar(&o.writeInterval, "every", 500*time.Millisecond, "interval between the writes to a shard")
 			f.DurationVar(&o.settleTime, "settle", 15*time.Second, "time without moves that precedes each part")
 		},
 		Run: o.compare,
