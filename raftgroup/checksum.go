@@ -10,7 +10,7 @@ import (
 )
 
 // The leader puts a checksum before the commands of a new entry (commands.go). It stays with them through memory, the
-// network and the log, until each replica applies them (RFC 38):
+// network and the log, until each replica applies them (docs/design/storage.md):
 //
 //	checksumMark (2 bytes), CRC-32C of the commands (4 bytes), commands
 //

@@ -4,7 +4,7 @@
 //
 // A Sender decides which calls of a connection go into batches. Stream is the client's end of a stream, and Server is
 // the node's. Neither end waits for a batch to fill: a message holds what was queued while the previous one was sent.
-// docs/rfc/0031-batches.md has the design.
+// docs/design/node.md has the design.
 package batch
 
 import (

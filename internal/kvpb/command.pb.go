@@ -25,7 +25,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// PrepareMode selects what a TxnPrepare acquires (RFC 33).
+// PrepareMode selects what a TxnPrepare acquires (docs/design/transactions.md).
 type PrepareMode int32
 
 const (
@@ -2116,7 +2116,8 @@ func (x *ChangeReplicasResponse) GetDescriptor_() *metapb.RangeDescriptor {
 	return nil
 }
 
-// LeaseGrant creates a lease in its anchor range, which is the range that contains the lease's key (RFC 6). It is rejected if the id is in use.
+// LeaseGrant creates a lease in its anchor range, which is the range that contains the lease's key.
+// It is rejected if the id is in use.
 type LeaseGrant struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            int64                  `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`   // not 0
@@ -3767,7 +3768,7 @@ func (x *ChangeShardResponse) GetDescriptor_() *metapb.RangeDescriptor {
 	return nil
 }
 
-// TxnID identifies one attempt of a transaction over several ranges (RFC 18).
+// TxnID identifies one attempt of a transaction over several ranges (docs/design/transactions.md).
 type TxnID struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          uint64                 `protobuf:"varint,1,opt,name=node,proto3" json:"node,omitempty"` // the coordinator

@@ -1,5 +1,5 @@
 // Package memory finds out how much memory a node may use, and divides a part of it among the node's requests and
-// responses. docs/rfc/0037-memory-and-disk-limits.md has the design.
+// responses. docs/design/storage.md has the design.
 package memory
 
 import (

@@ -113,7 +113,7 @@ const (
 
 // With random keys, each compaction out of level 0 rewrites the whole next level, the base level. Pebble's defaults do
 // that after every second flush, with a base level of up to 64 MiB. These values write about 40 % less, and a read
-// checks about two more bloom filters (docs/rfc/0034-background-costs.md). Each flush adds at most one sublevel.
+// checks about two more bloom filters (docs/design/storage.md). Each flush adds at most one sublevel.
 const (
 	compactAtSublevels    = 4
 	stopWritesAtSublevels = 16

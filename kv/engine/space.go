@@ -1,6 +1,6 @@
 package engine
 
-// Space describes the file system of a store, in bytes. docs/rfc/0037-memory-and-disk-limits.md explains the rules.
+// Space describes the file system of a store, in bytes. docs/design/storage.md explains the rules.
 type Space struct {
 	Total    int64 // 0: unknown
 	Free     int64 // available to a process without privileges

@@ -15,9 +15,9 @@ import (
 // Bulk deletions
 //
 // A deletion that exceeds Env.DeleteBytes writes tombstones for its first keys only, and records the rest of its span
-// in a kvpb.BulkDelete (RFC 8). The whole deletion still takes effect at once, because every read of the range's data
-// goes through a versionIterator, which synthesizes the missing tombstones. Later log entries write those tombstones in
-// bounded batches (Applier.ContinueDelete). No read, hash or watch can observe the difference.
+// in a kvpb.BulkDelete (docs/design/storage.md). The whole deletion still takes effect at once, because every read of
+// the range's data goes through a versionIterator, which synthesizes the missing tombstones. Later log entries write
+// those tombstones in bounded batches (Applier.ContinueDelete). No read, hash or watch can observe the difference.
 //
 // All tombstones of one deletion have the same Record.Sub, so that a synthesized tombstone equals the written one.
 

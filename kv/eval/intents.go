@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/internal/kvpb"
 )
 
-// This file decides which transactions may have intents in a range at the same time (RFC 33).
+// This file decides which transactions may have intents in a range at the same time (docs/design/transactions.md).
 
 // NoCeiling is the ceiling of an intent that has only locks so far.
 const NoCeiling = math.MaxInt64

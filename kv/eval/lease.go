@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// Client leases and writes (RFC 6)
+// Client leases and writes (docs/design/client-leases.md)
 //
 // Each lease has one anchor range, which stores its record (keys.RangeLease). Any other range accepts keys for the
 // lease only if it has an attachment for that lease (keys.RangeLeaseAttachment). Each range also has an index of the

@@ -12,8 +12,9 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// An intent is a range's part of a prepared transaction over several ranges (RFC 18). It holds read locks and write
-// locks. A write must wait for any lock on its keys. A read of the latest state must wait only for write locks.
+// An intent is a range's part of a prepared transaction over several ranges (docs/design/transactions.md). It holds
+// read locks and write locks. A write must wait for any lock on its keys. A read of the latest state must wait only for
+// write locks.
 
 // ErrLocked means that a command or read must wait until an intent is resolved. The command had no effect.
 var ErrLocked = errors.New("a transaction over several ranges has locked the keys")

@@ -13,8 +13,9 @@ import (
 	"github.com/cairndb/cairn/internal/kvpb"
 )
 
-// A range evaluates its part of a transaction over several ranges in two steps (RFC 18). Prepare compares and checks,
-// and Commit executes. The locks keep the results of the first step valid, so Commit is never refused.
+// A range evaluates its part of a transaction over several ranges in two steps (docs/design/transactions.md). Prepare
+// compares and checks, and Commit executes. The locks keep the results of the first step valid, so Commit is never
+// refused.
 //
 // A part is a flattened TxnRequest: its Success lists the operations of all branches of the transaction. The
 // coordinator chooses the branches, and its outcome names the operations to execute by their positions in that list.

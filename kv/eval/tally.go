@@ -11,7 +11,7 @@ import (
 
 // A response counts all keys of its span, however few of them it returns. The engine stores keys together with their
 // values, so counting reads as much as returning them. A read that has counted many keys therefore leaves a Tally, and
-// the next read with the same end counts only up to the tally's next mark (RFC 53).
+// the next read with the same end counts only up to the tally's next mark (docs/design/storage.md).
 //
 // The state at a revision never changes, so no write invalidates a tally. A read at another revision first corrects the
 // tally by the keys that were created or deleted in between.

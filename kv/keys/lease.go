@@ -6,8 +6,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Client leases (RFC 6) are replicated state of a range. Their ids are ordered as unsigned numbers, so negative ones
-// come last.
+// Client leases (docs/design/client-leases.md) are replicated state of a range. Their ids are ordered as unsigned
+// numbers, so negative ones come last.
 
 func leaseKey(r base.RangeID, sub byte, lease int64, extra int) []byte {
 	return binary.BigEndian.AppendUint64(append(rangeKey(r, 9+extra), sub), uint64(lease))

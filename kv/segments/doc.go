@@ -1,6 +1,6 @@
 // Package segments is an append-only log of opaque records, in files beside the engine. The store keeps the new entries
 // of all its Raft logs here. An entry is then written to disk only once, whereas the engine would rewrite it with each
-// flush and compaction (docs/rfc/0014-puts.md).
+// flush and compaction (docs/design/storage.md).
 //
 //	raft/000007.seg   header | frame | frame | …        the oldest segment; released when there are too many
 //	raft/000008.seg   header | frame | torn frame       the log ended here in a crash

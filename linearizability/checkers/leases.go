@@ -194,8 +194,8 @@ func (l *leases) addAttachedKey(op *linearizability.Op, p *pb.PutRequest, x *lea
 }
 
 // endedBefore returns an operation, completed before op started, which proves that a lease and all its keys are gone.
-// In a keyspace with many ranges only the lease's own range can prove that (RFC 6 in docs/rfc); a rejected write or a
-// missing key does not.
+// In a keyspace with many ranges only the lease's own range can prove that (docs/design/client-leases.md); a rejected
+// write or a missing key does not.
 func (x *lease) endedBefore(op *linearizability.Op, manyRanges bool) *linearizability.Op {
 	for _, r := range x.revokes {
 		if r.Outcome == linearizability.OK && r.Returned < op.Invoked {

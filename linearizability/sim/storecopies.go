@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// Stale copies of a node's store (docs/rfc/0007-store-copies.md). A copy temporarily runs instead of the original. No
+// Stale copies of a node's store (docs/design/storage.md). A copy temporarily runs instead of the original. No
 // other node may handle its frames.
 
 var staleStoreKinds = []kind{

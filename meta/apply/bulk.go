@@ -17,10 +17,10 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// A bulk deletion is a deletion that is too large for one log entry (RFC 8). Its first entry records the span whose
-// tombstones are not yet written, and kv/eval hides that span from readers, so the deletion looks atomic. The range's
-// leader then proposes ContinueDelete until all tombstones are written. The client's DeleteRange is answered by the
-// last of these entries, because only then is the number of deleted keys known.
+// A bulk deletion is a deletion that is too large for one log entry (docs/design/storage.md). Its first entry records
+// the span whose tombstones are not yet written, and kv/eval hides that span from readers, so the deletion looks
+// atomic. The range's leader then proposes ContinueDelete until all tombstones are written. The client's DeleteRange is
+// answered by the last of these entries, because only then is the number of deleted keys known.
 
 var errContinued = errors.New("the deletion was continued by another entry")
 

@@ -18,7 +18,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// This file has the commands of client leases (RFC 6). kv/eval/lease.go describes the stored state.
+// This file has the commands of client leases (docs/design/client-leases.md). kv/eval/lease.go describes the stored
+// state.
 //
 // Each lease has an anchor range, which stores its record and whose log orders its grant and revocation. Any other
 // range accepts keys of the lease only while the lease is attached to that range. Attaching takes three steps, whose

@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// The commands of a merge. See meta/desc/merge.go for the steps and docs/explanation/life-of-a-split.md for an
+// The commands of a merge. See meta/desc/merge.go for the steps and docs/design/ranges.md for an
 // overview. As in a split, the data stays in place: Merge extends the left descriptor and deletes the right-hand
 // range's local state in the same batch. The command carries the state of the right range, because the log of the left
 // must not depend on anything else. The proposer must ensure that the right range's keys are present and durable on all

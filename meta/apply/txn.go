@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// This file has the commands of transactions over several ranges (RFCs 18 and 33). meta/txn sends the commands, and
-// kv/eval evaluates their keys.
+// This file has the commands of transactions over several ranges (docs/design/transactions.md). meta/txn sends the
+// commands, and kv/eval evaluates their keys.
 
 // Locked reports that a command or read had no effect, and must wait until a range has resolved an intent. The store
 // waits and retries. If the wait is too long, the store returns the error, which unwraps to a *base.Throttled.

@@ -22,7 +22,7 @@
 // without I/O: Next returns an action, and the driver performs the action and reports the result, until Next returns
 // MergeDone. The node and the simulator drive the same code.
 //
-// docs/explanation/life-of-a-split.md explains the steps, and why no crash leaves a gap or an overlap. In short:
+// docs/design/ranges.md explains the steps, and why no crash leaves a gap or an overlap. In short:
 // BeginMerge freezes the right range, lets its nodes confirm that they have all of it on disk, and lets the left range
 // subsume it. If that fails, the left range's log records that the merge is abandoned, and only then does the right
 // range unfreeze. ResumeMerge ends the merge of a range that stays frozen after its driver died. FinishMerge lets the

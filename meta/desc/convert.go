@@ -7,8 +7,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// A single keyspace is converted to a sharded keyspace in place (RFC 18). The kind of a keyspace is normally encoded in
-// its ID, but the ID cannot change, because it is part of every stored key. So the descriptors record the conversion.
+// A single keyspace is converted to a sharded keyspace in place (docs/design/transactions.md). The kind of a keyspace
+// is normally encoded in its ID, but the ID cannot change, because it is part of every stored key. So the descriptors
+// record the conversion.
 
 // CanSplit reports whether a range may split and merge. d may be nil.
 func CanSplit(d *metapb.RangeDescriptor) bool {

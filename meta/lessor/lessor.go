@@ -1,7 +1,8 @@
-// Package lessor determines when the client leases of a range expire (RFC 6). The leader of a range has a Lessor, which
-// stores the deadline of each lease that is anchored there. A Lessor is a state machine without I/O: it is given the
-// time, and returns the leases to revoke. It exists for one term of leadership. It replicates the deadlines of leases
-// that are not being renewed (checkpoint.go), so regular keep-alives need no log entry.
+// Package lessor determines when the client leases of a range expire (docs/design/client-leases.md). The leader of a
+// range has a Lessor, which stores the deadline of each lease that is anchored there. A Lessor is a state machine
+// without I/O: it is given the time, and returns the leases to revoke. It exists for one term of leadership. It
+// replicates the deadlines of leases that are not being renewed (checkpoint.go), so regular keep-alives need no log
+// entry.
 //
 // No lease expires early. The lessor does not count wall time, but only time during which clients could have renewed
 // their leases. If two steps are more than MaxStepGap apart, the node or something that it depended on was stalled. If

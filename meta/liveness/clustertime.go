@@ -31,7 +31,7 @@ type ClockRound struct {
 }
 
 // ClusterTime is a node's knowledge of the time that a majority of the clocks show. It keeps the wrong clock of one
-// node out of revisions, certificates and all other stored times (RFC 2). The zero value knows nothing.
+// node out of revisions, certificates and all other stored times (docs/design/ranges.md). The zero value knows nothing.
 type ClusterTime struct {
 	state  timeState
 	offset ClockOffset

@@ -23,7 +23,7 @@
 // Other nodes record the latest start of the node that they have seen. If that start is missing from the lineage of a
 // store, it happened on another copy, and this store lacks votes and writes that the node has made since.
 //
-// docs/rfc/0007-store-copies.md has the protocol and its limits.
+// docs/design/storage.md has the protocol and its limits.
 package liveness
 
 import (

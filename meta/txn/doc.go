@@ -1,5 +1,5 @@
-// Package txn coordinates transactions over several ranges of a keyspace, by two-phase commit. RFC 18 has the protocol
-// and the reasons for its rules.
+// Package txn coordinates transactions over several ranges of a keyspace, by two-phase commit.
+// docs/design/transactions.md has the protocol and the reasons for its rules.
 //
 //	coordinator                anchor range (the first)         other ranges, in parallel
 //	TxnPrepare           →     lock, compare
@@ -14,7 +14,7 @@
 // resolved. The transaction commits at or just above the highest ceiling. The anchor keeps a record of the commit until
 // all ranges have resolved their intents; an abort needs none.
 //
-// Transactions whose locks do not conflict share a range, which executes them in the order of their revisions (RFC 33).
+// Transactions whose locks do not conflict share a range, which executes them in the order of their revisions.
 //
 // The package does no I/O. An Executor, such as that of node/router, sends the commands. meta/apply applies them.
 //
@@ -73,7 +73,7 @@
 //
 // A range that has prepared a transaction over several ranges grants no barrier: the transaction may be visible in
 // other ranges already. The reader then releases its barriers, so that it holds up no transaction while it waits, and
-// chooses R with a separate transaction (RFC 18). It does the same if its barriers expire repeatedly before it has
+// chooses R with a separate transaction. It does the same if its barriers expire repeatedly before it has
 // raised the ranges, as they do over slow links.
 //
 // If clocks differ, R may be ahead of a leader's clock. The revisions of its range then grow one by one from R.

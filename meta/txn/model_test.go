@@ -23,7 +23,7 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// TestModel checks the protocol of RFCs 18 and 33. It runs the real coordinator and state machine, and replaces Raft
+// TestModel checks the protocol of transactions. It runs the real coordinator and state machine, and replaces Raft
 // and the network: a range is a log that applies commands at once, in any order. Commands are lost or late, responses
 // are lost, coordinators die, and recovery starts at any time. Clocks jump. Ranges split, merge and restart, and leases
 // end. The invariants are:

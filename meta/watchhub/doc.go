@@ -1,6 +1,6 @@
 // Package watchhub implements all watches of a node as one state machine without I/O, the Hub. It takes applied changes
 // and client requests, and returns responses and requests for data. A watch consists of a span and a revision. It
-// continues from that revision whatever happens to the ranges that hold the span (RFC 5).
+// continues from that revision whatever happens to the ranges that hold the span (docs/design/watch.md).
 //
 // # Terms
 //

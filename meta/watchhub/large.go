@@ -4,9 +4,9 @@ import "github.com/cairndb/cairn/internal/base"
 
 // Large revisions
 //
-// A bulk deletion can change more keys in one revision than fit in a node's memory (RFC 8). A pull then returns only a
-// piece of the revision (Page.Rest). The source skips such a revision, and each of its parts pulls the revision
-// separately.
+// A bulk deletion can change more keys in one revision than fit in a node's memory (docs/design/storage.md). A pull
+// then returns only a piece of the revision (Page.Rest). The source skips such a revision, and each of its parts pulls
+// the revision separately.
 //
 // A watch that accepts fragments is sent one page at a time, and the next page is pulled when its stream has room.
 // Meanwhile the watch has its own cursor, and is not parked. Two kinds of watches cannot receive a large revision: a

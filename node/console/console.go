@@ -1,5 +1,5 @@
 // Package console serves the web console: its files, and one stream with the state of the cluster and the last hour of
-// its changes (docs/rfc/0016-console.md). The pages are in the directory web, and call the REST API for everything
+// its changes (docs/design/observability.md). The pages are in the directory web, and call the REST API for everything
 // else.
 //
 // One goroutine computes the view and encodes its changes, however many pages are open. While no page is open, it reads

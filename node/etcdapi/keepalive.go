@@ -17,7 +17,7 @@ import (
 )
 
 // Keep-alives of a stream are batched: a client with ten thousand leases waits for a few responses, not ten thousand. A
-// lease that is ending, which means that it has expired but may still have keys (docs/rfc/0006-client-leases.md), is
+// lease that is ending, which means that it has expired but may still have keys (docs/design/client-leases.md), is
 // answered once it has ended. Neither such leases nor those of a range without a leader delay the others.
 
 // keepAliveStream is a stream of keep-alives.

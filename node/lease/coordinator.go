@@ -18,10 +18,11 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// A Coordinator manages a client lease that is anchored in one range and holds keys in others (RFC 6). The node that
-// serves a client attaches the lease to another range when a write there needs it, and detaches the lease from all
-// ranges when it ends. The stored state changes only by commands in the logs of these ranges. Each step may be
-// repeated, and the leader of the anchor range continues a sequence that was interrupted.
+// A Coordinator manages a client lease that is anchored in one range and holds keys in others
+// (docs/design/client-leases.md). The node that serves a client attaches the lease to another range when a write there
+// needs it, and detaches the lease from all ranges when it ends. The stored state changes only by commands in the logs
+// of these ranges. Each step may be repeated, and the leader of the anchor range continues a sequence that was
+// interrupted.
 //
 // An Executor carries out the steps. In a node it uses the router. Tests wrap it, to act between two steps.
 

@@ -20,9 +20,9 @@ import (
 // one pending request per range, whatever the number of clients, and a range without a leader delays only its own
 // leases.
 //
-// An expired lease exists until its keys are deleted (RFC 6), and clients must not be told earlier that it is gone.
-// Clients wait for such ending leases in separate requests, so that they delay no other lease. The leader of the anchor
-// range holds such a request until one of its leases has ended.
+// An expired lease exists until its keys are deleted (docs/design/client-leases.md), and clients must not be told
+// earlier that it is gone. Clients wait for such ending leases in separate requests, so that they delay no other lease.
+// The leader of the anchor range holds such a request until one of its leases has ended.
 
 // KeepAliveResult is the result of a keep-alive.
 type KeepAliveResult struct {

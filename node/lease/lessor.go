@@ -1,5 +1,6 @@
-// Package lease implements etcd's client leases (RFC 6). The record of a lease is stored in one range, its anchor
-// range, and the lease is attached to every other range in which it has keys. The package has three parts:
+// Package lease implements etcd's client leases (docs/design/client-leases.md). The record of a lease is stored in one
+// range, its anchor range, and the lease is attached to every other range in which it has keys. The package has three
+// parts:
 //
 //   - Leases serves this node's clients.
 //   - Coordinator sequences the steps of operations that involve several ranges.

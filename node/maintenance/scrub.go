@@ -17,7 +17,8 @@ import (
 )
 
 // Scrubber compares this node's replicas with those of other nodes in the background, as Check does on request
-// (RFC 38). Each node compares all of its replicas, so a change of leader neither delays nor repeats a comparison.
+// (docs/design/storage.md). Each node compares all of its replicas, so a change of leader neither delays nor repeats a
+// comparison.
 type Scrubber struct {
 	node        base.NodeID
 	store       *store.Store

@@ -13,7 +13,7 @@ import (
 // StartChecker detects, for the transport, a node that runs on an older copy of its store. Such a store has no record
 // of a later start of the node, although other nodes have seen that start: either on a connection to this node, or in
 // the node's record in `sys`. StartChecker stops this node if its own store is such a copy, and refuses peers whose
-// store is one (docs/rfc/0007-store-copies.md).
+// store is one (docs/design/storage.md).
 type StartChecker struct {
 	disk       *store.Disk
 	registry   *Registry

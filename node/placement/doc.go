@@ -1,4 +1,4 @@
-// Package placement runs the schedulers, which decide where replicas and leaders go (docs/rfc/0004-placement.md).
+// Package placement runs the schedulers, which decide where replicas and leaders go (docs/design/placement.md).
 //
 // The index consists of the range `root` and the ranges of `meta`. The leader of each index range runs one scheduler
 // (package meta/scheduler), which places all ranges that this index range lists. This package runs the schedulers

@@ -12,9 +12,9 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// A replica in quarantine (RFC 38) accepts no writes as a leader, and passes the leadership on. So the controller asks
-// a replica before it transfers the leadership there. The replica cannot just ignore the transfer, because the leader
-// has given up its lease by then, and the range would wait for an election.
+// A replica in quarantine (docs/design/storage.md) accepts no writes as a leader, and passes the leadership on. So the
+// controller asks a replica before it transfers the leadership there. The replica cannot just ignore the transfer,
+// because the leader has given up its lease by then, and the range would wait for an election.
 
 // isQuarantined reports whether a follower has caught up, and still refers a reader to this node.
 func (c *Controller) isQuarantined(ctx context.Context, d *metapb.RangeDescriptor, id base.ReplicaID) bool {

@@ -19,7 +19,7 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// This file serves the three kinds of requests that a node's watches make (RFC 5):
+// This file serves the three kinds of requests that a node's watches make (docs/design/watch.md):
 //
 //   - Changes reads the changes in a span. Any replica can serve them, up to its applied revision.
 //   - CloseRevisions advances the revision of idle ranges, so that they do not hold back the events of other ranges.

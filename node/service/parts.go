@@ -67,7 +67,7 @@ type Router interface {
 	Term(base.KeyspaceID) uint64
 }
 
-// Leases operates on client leases, wherever they are stored (docs/rfc/0006-client-leases.md). lease.Leases implements
+// Leases operates on client leases, wherever they are stored (docs/design/client-leases.md). lease.Leases implements
 // it.
 type Leases interface {
 	Grant(ctx context.Context, ks base.KeyspaceID, id, ttl int64) (*kvpb.LeaseGrantResponse, error)

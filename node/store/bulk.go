@@ -16,7 +16,7 @@ import (
 )
 
 // bulkDeletes drives the bulk deletions of the ranges that this node leads. A bulk deletion is too large for one log
-// entry, so it is spread over many entries (docs/rfc/0008-bulk-deletions.md). After an entry is applied, the leader
+// entry, so it is spread over many entries (docs/design/storage.md). After an entry is applied, the leader
 // pauses for as long as that entry took, and then proposes the next. So other writes get at least half of the range's
 // time, however slow the disks are.
 //

@@ -6,7 +6,7 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// The functions below read client leases (docs/rfc/0006-client-leases.md) from the local replica, in its current state.
+// The functions below read client leases (docs/design/client-leases.md) from the local replica, in its current state.
 // The caller must ensure that the replica is up to date, for example with ReadIndex.
 
 // ClientLease returns a lease that is stored in a range, or nil.

@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// This file carries out merges on this node (docs/explanation/life-of-a-split.md). The batch that applies a merge also
+// This file carries out merges on this node (docs/design/ranges.md). The batch that applies a merge also
 // contains the tombstone of the right range's replica. A merge copies no data: before it was proposed, this node
 // confirmed that it has all keys of the right range on disk.
 

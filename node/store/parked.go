@@ -16,8 +16,9 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 )
 
-// parked holds the proposals and reads that wait for intents, the locks of prepared transactions (RFCs 18 and 33). An
-// ordinary request is retried when the intent that it has met is gone, and a transaction when no intent is in its way.
+// parked holds the proposals and reads that wait for intents, the locks of prepared transactions
+// (docs/design/transactions.md). An ordinary request is retried when the intent that it has met is gone, and a
+// transaction when no intent is in its way.
 //
 // A busy range may never be without intents, so the leader has two rules against starvation:
 //

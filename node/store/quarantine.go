@@ -12,9 +12,10 @@ import (
 
 var errQuarantined = errors.New("this replica differs from the majority, and must not be copied")
 
-// Quarantine holds the spans of keys in which this store differs from a majority of the replicas (RFC 38). A replica
-// that overlaps one serves no clients, backups or snapshots, and passes its leadership on. It still votes and stores
-// the log, so the range keeps its quorum. Quarantine is safe for concurrent use.
+// Quarantine holds the spans of keys in which this store differs from a majority of the replicas
+// (docs/design/storage.md). A replica that overlaps one serves no clients, backups or snapshots, and passes its
+// leadership on. It still votes and stores the log, so the range keeps its quorum. Quarantine is safe for concurrent
+// use.
 type Quarantine struct {
 	store *Store
 	spans atomic.Pointer[[]*metapb.RangeDescriptor] // nil if there are none

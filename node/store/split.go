@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// This file carries out splits on this node (docs/explanation/life-of-a-split.md). The batch that applies a split also
+// This file carries out splits on this node (docs/design/ranges.md). The batch that applies a split also
 // initializes the Raft state of the right range's replica. The replica starts when the batch is visible.
 
 var errInitializedTwice = errors.New("a split created the range, but its replica already has a log")

@@ -21,7 +21,7 @@ import (
 )
 
 // supports is this node's side of store-level support, the promises between nodes on which leader leases rest
-// (docs/explanation/life-of-a-lease.md). It requests support from the peers with which the node shares ranges, answers
+// (docs/design/leases.md). It requests support from the peers with which the node shares ranges, answers
 // their requests, withdraws expired support, and notifies the loops of changes.
 type supports struct {
 	store            *Store

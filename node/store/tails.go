@@ -27,7 +27,7 @@ import (
 //
 // New entries go to the segments. Most are truncated there; the rest move to the engine when their segment expires
 // (expiry.go). A crash can lose the latest writes to the engine and to the segments independently.
-// docs/rfc/0014-puts.md explains why the log is valid in every such case.
+// docs/design/storage.md explains why the log is valid in every such case.
 
 // Tails locates the entries that are in log segments. A nil *Tails has none. It is not safe for concurrent use.
 type Tails struct {

@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// unfinishedTxns tracks the intents and transaction records (docs/rfc/0018-transactions.md) in all local replicas, and
+// unfinishedTxns tracks the intents and transaction records (docs/design/transactions.md) in all local replicas, and
 // when each becomes due for recovery. Followers track them too, so that a new leader does not restart the timeouts.
 type unfinishedTxns struct {
 	appeared chan struct{} // capacity 1

@@ -1,4 +1,4 @@
-// Package watch runs the watches of a node (docs/rfc/0005-watch.md). The hub, a state machine in meta/watchhub, makes
+// Package watch runs the watches of a node (docs/design/watch.md). The hub, a state machine in meta/watchhub, makes
 // the decisions. This package adds the goroutine that steps the hub (loop.go), a mailbox that never blocks the replicas
 // that apply entries (mailbox.go), goroutines that answer the hub's requests (ask.go), and the streams of clients.
 package watch

@@ -1,6 +1,6 @@
 // Package support implements store-level support, on which the leases of ranges rest. A supporter S promises a
 // requester R that, until a time on S's clock, S neither votes nor campaigns against the leaders on R that it has
-// fortified. R knows a time on its own clock until which the promise certainly holds. See docs/rfc/0001-leases.md.
+// fortified. R knows a time on its own clock until which the promise certainly holds. See docs/design/leases.md.
 //
 // The only assumption is that every node's clock runs at a rate within m = MaxDrift/1000 of true time. Clock steps
 // and skew between nodes do not matter, because times of different nodes are never compared.

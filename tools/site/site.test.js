@@ -112,7 +112,7 @@ test('the menu leads to a tutorial on a phone', () =>
 
 test('a diagram is drawn again for the dark theme', () =>
   inTab({ viewport: DESKTOP }, async tab => {
-    await open(tab, 'explanation/life-of-a-write.md')
+    await open(tab, 'design/storage.md')
     await screenshot(tab, 'diagram')
     const lightID = await tab.locator('.diagram > svg').first().getAttribute('id')
     await tab.getByRole('switch').first().click()

@@ -1,4 +1,4 @@
-// Package checksum detects changed bytes on HTTP/2 connections without TLS (RFC 38).
+// Package checksum detects changed bytes on HTTP/2 connections without TLS (docs/design/storage.md).
 //
 // It works below gRPC, like TLS, so it also covers what no checksum in a message could: lengths, headers and status
 // codes. No damaged byte reaches the reader. The connection fails instead, and its users recover as from any broken

@@ -1,5 +1,5 @@
-// Package txn is an abstract model of transactions that share ranges (RFC 33). Its tests visit every state of
-// small configurations, and show that the protocol fails if any one of its rules is removed.
+// Package txn is an abstract model of transactions that share ranges (docs/design/transactions.md). Its tests visit
+// every state of small configurations, and show that the protocol fails if any one of its rules is removed.
 //
 // A range applies a command in one step, so the model has no replicas. It also omits splits, merges and leases, whose
 // rules do not depend on the number of intents. TestModel in meta/txn covers those with the real code, in random runs.

@@ -145,7 +145,7 @@ func handOver(ctx context.Context, c *cluster.Cluster, r *base.Rand, client *cli
 }
 
 // leaseLifetime limits the life of a lease after its last renewal. It includes the time that the lease gains if one
-// split or merge moves it (docs/rfc/0006-client-leases.md).
+// split or merge moves it (docs/design/client-leases.md).
 func leaseLifetime(c *cluster.Cluster, ttl time.Duration) time.Duration {
 	return ttl + min(ttl/2, 30*time.Second) + 1500*time.Millisecond + c.ScaleTimeout(promptly)
 }

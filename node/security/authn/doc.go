@@ -1,5 +1,5 @@
 // Package authn establishes who is at the other end of a connection (docs/how-to/security.md,
-// docs/rfc/0013-security.md). Package auth decides what that caller may do.
+// docs/design/security.md). Package authz decides what that caller may do.
 //
 // Credentials is the local half. It exists from the start of a node, holds its keys, and secures the connections that
 // the node accepts (accept.go) and those between nodes (peer.go). It never waits for the cluster.

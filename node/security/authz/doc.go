@@ -1,4 +1,4 @@
-// Package authz decides what a verified caller may do (docs/how-to/users.md, docs/rfc/0013-security.md).
+// Package authz decides what a verified caller may do (docs/how-to/users.md, docs/design/security.md).
 //
 // Every method declares a permission (method.go). A Guard admits each call by the rules that its node holds in memory
 // (guard.go, rules.go), checks the keys and leases that the request touches (keys.go), meters it (meter.go), and

@@ -21,8 +21,8 @@ const sections = {
   'how-to/troubleshoot': 'Troubleshooting',
   'reference': 'Reference',
   'explanation': 'Explanation',
+  'design': 'Design',
   'contributing': 'Contributing',
-  'rfc': 'RFCs',
 }
 
 /** sectionOf returns the directory of a page. The pages beside the home page are for contributors. */
