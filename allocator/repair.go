@@ -11,7 +11,7 @@ import (
 //
 // A lost voter is replaced on another node. If its node is up and only its copy is broken, and no other node can take a
 // replica, the node sets the data aside and copies the leader again. Both need a leader whose copy works, and the
-// permission of the guard (guard_group.go). RFC 58 has the reasons.
+// permission of the guard (guard_group.go). docs/design/placement.md has the reasons.
 
 // repairState is the part of a Snapshot that concerns repairs.
 type repairState struct {

@@ -10,7 +10,7 @@ import (
 //
 // Judge compares a range with its promise. Status, the checks before a stop, and forecasts all use it, so they cannot
 // disagree. lineup.go has the rules by which a range serves, promise.go derives what it must survive, and totals.go
-// keeps the sums. See docs/rfc/0057-verdict.md.
+// keeps the sums. See docs/design/placement.md.
 
 // Service is what the nodes report about the leader of a range.
 type Service uint8

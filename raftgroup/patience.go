@@ -21,7 +21,7 @@ import (
 //
 // Safety does not depend on any of this. A follower that waits only withholds its vote for longer than it has promised,
 // and a lease never counts a fortification under an old token. So the nodes may disagree about the setting
-// failover_after. See docs/rfc/0020-patience.md.
+// failover_after. See docs/design/placement.md.
 
 // Failover is the reason why a replica has given up on its leader.
 type Failover struct {

@@ -8,7 +8,7 @@ import (
 )
 
 // This file has the facts that a storage reports about its fitness. Cairn judges them, and every decision about
-// placement, repair and rollouts uses that verdict (RFC 56).
+// placement, repair and rollouts uses that verdict (docs/design/shards.md).
 
 // Monitored is an optional interface of a Storage. Without it, Cairn shows the storage as "not measured": it then knows
 // neither the room for new copies, nor how the database's clients fare.

@@ -3,7 +3,7 @@
 //
 // Agent implements shard.Storage with PostgreSQL's own means: streaming replication with a quorum of synchronous
 // standbys, promotion, pg_rewind and pg_basebackup. docs/tutorials/postgres.md is the tutorial, and
-// docs/rfc/0011-postgres.md has the argument for its safety. The binary is cmd/cairn-postgres.
+// docs/design/postgres.md has the argument for its safety. The binary is cmd/cairn-postgres.
 //
 // In this package, the Epoch of a shard.Position is a PostgreSQL timeline (shard.ServerInfo.History), and its Offset is
 // an LSN. Do not compare it with shard.Copy.Epoch, which is Cairn's epoch.

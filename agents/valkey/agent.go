@@ -1,6 +1,6 @@
 // Package valkey lets Cairn manage Valkey 9 and later. Each shard is one primary with its replicas, which use Valkey's
 // own asynchronous replication. The binary is cmd/cairn-valkey. docs/reference/valkey.md states the promises, and
-// docs/rfc/0050-agent-kit.md has the argument for them.
+// docs/design/valkey.md has the argument for them.
 //
 // Package supervisor stores the epochs, runs the servers and reports their faults. This package adds:
 //

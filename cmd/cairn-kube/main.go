@@ -1,5 +1,5 @@
 // Command cairn-kube connects Cairn with Kubernetes. The Helm chart in deploy/chart runs it, and
-// docs/rfc/0049-kubernetes.md describes its design. The package internal/decide makes the decisions.
+// docs/design/deployment.md describes its design. The package internal/decide makes the decisions.
 //
 //	database.go     the declaration and the application's variables, from the agent's profile
 //	init.go         the init container, which prepares the volumes and the settings of a pod

@@ -12,7 +12,7 @@ import (
 var errConverting = errors.New("the shard is being converted to an in-sync set")
 
 // ConvertingAcks reports whether a shard is between majorities and an in-sync set. All its voters are Joining, so
-// writes wait for all of them, but a majority still elects its leader. See docs/rfc/0022-conversion.md.
+// writes wait for all of them, but a majority still elects its leader. See docs/design/shards.md.
 func ConvertingAcks(d *metapb.RangeDescriptor) bool {
 	return hasMajorityAcks(d) && slices.ContainsFunc(d.Replicas, func(r *metapb.Replica) bool { return r.Sync != Out })
 }

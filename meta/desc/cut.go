@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/internal/kvpb"
 )
 
-// The shards of a partitioned group split and merge together with their ranges (docs/rfc/0028-splits.md). Such a cut
+// The shards of a partitioned group split and merge together with their ranges (docs/design/splits.md). Such a cut
 // ends its source shards, and creates shards with new IDs. A new shard looks as if its leader had just stopped for a
 // hand-over: its leader record is closed at the position where its log starts.
 

@@ -1,6 +1,6 @@
 // Package rollout brings a change to the nodes of a cluster in stages. The change is a new version of a document (a
 // named set of settings), a restart, or another binary. The package does no I/O and reads no clock.
-// docs/rfc/0012-rollouts.md explains each rule with the accident that it prevents.
+// docs/design/rollouts.md explains each rule with the accident that it prevents.
 //
 // A rollout is an operation in `sys`. It takes one batch of nodes at a time, all from one failure domain:
 //

@@ -47,7 +47,7 @@ func TestThrottleFollowsTheLatencyOfWrites(t *testing.T) {
 
 func TestThrottleFollowsTheTrafficOfClients(t *testing.T) {
 	const mib = 1 << 20
-	// at returns n seconds at 40 requests per second. The latencies are those of PostgreSQL in docs/rfc/0012.
+	// at returns n seconds at 40 requests per second. The latencies are those of PostgreSQL in docs/design/rollouts.md.
 	at := func(micros time.Duration, n int) []traffic.Sample {
 		latency := micros * time.Microsecond
 		return slices.Repeat([]traffic.Sample{{Requests: 40, Latency: latency, Busy: 40 * latency.Seconds()}}, n)

@@ -3,7 +3,7 @@
 //
 // A Meter turns the cumulative counters of a storage into samples of about a second. Summarize takes the medians of a
 // window of samples, and a Summary is compared with an earlier one. Medians ignore a rare slow query, which would
-// dominate a mean. docs/rfc/0012-rollouts.md has the measurements behind these rules.
+// dominate a mean. docs/design/rollouts.md has the measurements behind these rules.
 package traffic
 
 import (

@@ -50,7 +50,7 @@ func steady(seconds int, requests, errors uint64, latency time.Duration) []traff
 	return slices.Repeat([]traffic.Sample{{Requests: requests, Errors: errors, Latency: latency, Busy: busy}}, seconds)
 }
 
-// The latencies are those that RFC 12 lists for PostgreSQL and Valkey.
+// The latencies were measured with PostgreSQL and Valkey. docs/design/rollouts.md lists some of them.
 func TestOnlyHarmDoubles(t *testing.T) {
 	const µs = time.Microsecond
 	usual := steady(10, 40, 0, 300*µs)

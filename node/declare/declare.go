@@ -1,5 +1,5 @@
 // Package declare passes the requests of "cairn apply" and "cairn export" to the storage of a shard group, on whichever
-// nodes it runs (docs/rfc/0045-declarations.md). It keeps no state: the command is the only place that knows a
+// nodes it runs (docs/design/deployment.md). It keeps no state: the command is the only place that knows a
 // declaration as a whole. lock.go makes concurrent applies wait for each other.
 package declare
 

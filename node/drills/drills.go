@@ -1,5 +1,5 @@
-// Package drills carries out "cairn drill" (docs/rfc/0048-drills.md). The node that gets the request runs the whole
-// drill, and stores the results in `sys`. meta/shards/drill makes the decisions.
+// Package drills carries out "cairn drill" (docs/design/postgres-backups.md). The node that gets the request runs the
+// whole drill, and stores the results in `sys`. meta/shards/drill makes the decisions.
 //
 //	lock ─ plan ─ begin ─ write ──────────────────── read ─ end ─ unlock ─ restore, and read again
 //	                       └─ hand over ─ hand back ─┘

@@ -122,7 +122,7 @@ func (s *service) wantSteady() {
 	}
 }
 
-// TestOwnerGaps is also the benchmark of docs/rfc/0024-owners.md, if it runs with real processes.
+// TestOwnerGaps is also the benchmark of owners in docs/design/shards.md, if it runs with real processes.
 func TestOwnerGaps(t *testing.T) {
 	s := newService(t, 5, 5, *partitions, "--every 1s")
 	report := func(what string, gaps []time.Duration, percentile int, aim time.Duration) {

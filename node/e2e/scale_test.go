@@ -28,7 +28,7 @@ func (c *sites) awaitRest() (terms uint64) {
 	return 0
 }
 
-// The limits hold for any number of nodes. docs/rfc/0020-patience.md has the results for several.
+// The limits hold for any number of nodes. The flag -nodes sets that number.
 func TestTrafficPerNodeIsBounded(t *testing.T) {
 	needMachines(t)
 	const window = 20 * time.Second

@@ -17,7 +17,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// This file sets copies aside, and salvages them (RFC 44). Only an operator deletes what was set aside.
+// This file sets copies aside, and salvages them (docs/design/recovery.md). Only an operator deletes what was set
+// aside.
 
 // setAside makes the storage keep its copy of a shard out of the way. A recovery may salvage that copy if it has a
 // note.

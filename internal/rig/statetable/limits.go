@@ -9,7 +9,7 @@ const (
 	requestTimeout = 5 * time.Second
 	// refusalTTL is how long Cairn's scheduler does not choose a node again after its storage has refused a copy.
 	refusalTTL = 2 * time.Minute
-	// stampAge is the time of writing after which Cairn recognizes an older image of a copy (docs/rfc/0042-stamps.md).
+	// stampAge is the time of writing after which Cairn recognizes an older image of a copy (docs/design/shards.md).
 	stampAge = 3 * time.Second
 	// passingTime is the time in which a copy that is not held leaves a state. The kit stores its state once a second.
 	passingTime = 1500 * time.Millisecond

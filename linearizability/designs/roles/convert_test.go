@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// The conversion from majorities to an in-sync set, and back (docs/rfc/0022-conversion.md)
+// The conversion from majorities to an in-sync set, and back (docs/design/shards.md)
 //
 // While the shard uses majorities, its replicas do not change. The model of meta/shards/leadership covers that.
 

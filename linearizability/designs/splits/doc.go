@@ -1,6 +1,6 @@
 // Package splits is a model of shards that split, merge, move and fail over, with four nodes and five keys. It
-// consists of tests, and shares no code with the product. The tests show that the protocol of RFC 28 keeps its
-// guarantees, and that it breaks one without any of the rules in mistakes_test.go.
+// consists of tests, and shares no code with the product. The tests show that the protocol of docs/design/splits.md
+// keeps its guarantees, and that it breaks one without any of the rules in mistakes_test.go.
 //
 //	go test -v                                            random runs of the design, then without each rule in turn
 //	go test -v -run Design -runs 20000                    more runs

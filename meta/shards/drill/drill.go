@@ -1,5 +1,5 @@
 // Package drill decides which parts of a drill can run on a shard, and judges their results (ledger.go). node/drills
-// carries the drill out, and docs/rfc/0048-drills.md has the design. The package does no I/O.
+// carries the drill out, and docs/design/postgres-backups.md has the design. The package does no I/O.
 package drill
 
 import (

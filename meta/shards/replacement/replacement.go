@@ -1,5 +1,5 @@
 // Package replacement decides the steps of an operation that replaces the data of a shard: a restore or an upgrade.
-// docs/rfc/0026-restore-and-upgrade.md has the argument for its safety.
+// docs/design/postgres-backups.md has the argument for its safety.
 //
 //	check → prepare → stop → complete → switch → finish
 //	  └────────┴────────┴───────┴→ discard

@@ -1,6 +1,6 @@
 // Package reshard decides whether the leader of a shard may split it, or merge it with a neighbor.
 //
-// A split is a planned hand-over to two successors, and a merge is the reverse (docs/rfc/0028-splits.md):
+// A split is a planned hand-over to two successors, and a merge is the reverse (docs/design/splits.md):
 //
 //  1. Plan: the leader checks the Request, chooses the key, and lets all copies prepare (Prepared).
 //  2. Stop: the leader stops serving, and waits until enough copies have reached its last position (Stop).
@@ -31,7 +31,7 @@
 //
 // Triggers decides when a shard of a partitioned group splits or merges without an operator. The leader of each
 // shard passes its size and load to its Triggers once a second, carries out the TriggerAction that is due, and reports
-// the outcome. RFC 29 has the reasons for the rules.
+// the outcome. docs/design/splits.md has the reasons for the rules.
 //
 // The state is only in memory. A new leader measures again, which delays a split or merge, but never causes one.
 //

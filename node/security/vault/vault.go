@@ -1,5 +1,5 @@
 // Package vault keeps the secrets and the certificate authority (CA) of each shard group, and gives them to the group's
-// storage on this node (docs/rfc/0046-group-credentials.md).
+// storage on this node (docs/design/deployment.md).
 //
 // The records are in `sys`, encrypted for the nodes that run an agent of the group: its readers (sealed.go). Each
 // reader shares them with new readers, keeps a copy on its disk (sync.go), and signs the certificate of the local agent

@@ -16,7 +16,7 @@ import (
 // the kernel, so it disappears even if the process is killed or paused.
 //
 // The address only routes clients: fencing must not depend on it. This code works only on Linux, and needs only
-// CAP_NET_ADMIN. docs/rfc/0027-address.md explains the design.
+// CAP_NET_ADMIN. docs/design/postgres.md explains the design.
 
 // holderConfig describes a virtual address, and the lease that it follows. All fields are required.
 type holderConfig struct {

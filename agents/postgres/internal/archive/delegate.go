@@ -24,7 +24,7 @@ import (
 //  2. The donor's agent posts session.BackupRunning, and runs the tool for as long as it sees the request.
 //  3. When that notice is gone, the primary's agent commits and archives all WAL, and looks into the repository.
 //
-// If the repository has no new backup then, the primary takes it. See docs/rfc/0047-donors.md.
+// If the repository has no new backup then, the primary takes it. See docs/design/postgres-backups.md.
 
 // delegation is the primary's side of one backup on a standby.
 type delegation struct {

@@ -35,7 +35,7 @@ import (
 //   - A new primary archives the segments that it has inherited (inherit.go).
 //   - Another copy archives those that the new primary lacks, even after a rewind or a drop (spool.go).
 //
-// docs/rfc/0025-archive-and-backups.md explains why no two copies push different files under one name.
+// docs/design/postgres-backups.md explains why no two copies push different files under one name.
 
 // archiveFailure matches what a failed archive_command has written to the server's log. Unlike the server's own lines,
 // these lines do not start with a date.

@@ -1,5 +1,5 @@
 // Package durable has the state that the agent stores for a copy, and the only function that changes it: Next. It does
-// no I/O. docs/explanation/postgres-copy.md has a diagram, and the reasons for the rules.
+// no I/O. docs/design/postgres.md has a diagram, and the reasons for the rules.
 //
 // The caller of Next has three duties, which local.Instance.Record fulfils:
 //

@@ -20,7 +20,7 @@ import (
 // Clones of a standby
 //
 // A donor supplies only files. The copy's floor does not depend on the donor, its WAL receiver gets no credentials for
-// the donor, and it becomes whole only by streaming from the leader. See docs/rfc/0047-donors.md.
+// the donor, and it becomes whole only by streaming from the leader. See docs/design/postgres-backups.md.
 
 // donation is one clone of a standby. It has its own session on the primary, which carries its notice.
 type donation struct {

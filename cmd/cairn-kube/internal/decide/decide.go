@@ -1,5 +1,5 @@
 // Package decide makes the decisions of cairn-kube. Its functions take what Kubernetes and Cairn have reported, and do
-// no I/O. docs/rfc/0049-kubernetes.md explains why they are safe.
+// no I/O. docs/design/deployment.md explains why they are safe.
 //
 //	start.go    how a pod starts its node, and which pod may join
 //	ready.go    whether a pod is ready
