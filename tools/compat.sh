@@ -30,9 +30,14 @@ echo "protocol messages of $version"
 
 echo "Go packages of $version"
 go build -modfile=tools/gen/go.mod -o "$old/bin/" golang.org/x/exp/cmd/apidiff
+# The support for a database's own Raft is a preview, like the kit for agents. It consists of the names that contain
+# "Raft", and of these other names of shard/raft.go.
+raft_names='Identity|Peer|StartMode|Join|Bootstrap|Recover|MemberProgress'
 for package in . ./cairntest ./client ./shard ./shard/agent ./shard/shardtest; do
+	preview='[^:]*Raft'
+	[ $package != ./shard ] || preview+="|($raft_names)\b"
 	(cd "$old" && bin/apidiff -w api.out $package)
-	changes=$("$old/bin/apidiff" -incompatible "$old/api.out" $package)
+	changes=$("$old/bin/apidiff" -incompatible "$old/api.out" $package | sed -E "/^- ($preview)/d")
 	[ -z "$changes" ] || { echo "programs that use $package would no longer compile:"$'\n'"$changes" >&2; exit 1; }
 done
 
