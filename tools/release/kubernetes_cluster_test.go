@@ -27,7 +27,6 @@ import (
 
 const (
 	kubernetesPage = "../../docs/how-to/kubernetes.md"
-	publishedChart = "oci://ghcr.io/cairndb/charts/cairn"
 	testRegistry   = "registry.test:5000"
 )
 
@@ -67,7 +66,8 @@ func newNamespace(t *testing.T, tag string) *namespace {
 	sources, err := filepath.Abs("../..")
 	must(t, err)
 	n.env = append(os.Environ(), "KUBECONFIG="+n.dir+"/kubeconfig", "PATH="+sources+"/tools/release:"+os.Getenv("PATH"),
-		"AWS_ACCESS_KEY_ID="+s3Key, "AWS_SECRET_ACCESS_KEY="+s3Pass, "CHART="+sources+"/deploy/chart")
+		"AWS_ACCESS_KEY_ID="+s3Key, "AWS_SECRET_ACCESS_KEY="+s3Pass, "CHART="+sources+"/deploy/chart",
+		"REGISTRY="+testRegistry)
 	ca := readFile(t, os.Getenv("CLUSTER_DIR")+"/s3.crt")
 	must(t, os.WriteFile(n.dir+"/test.yaml", fmt.Appendf(nil, testValues, tag, ca), 0o644))
 	n.run(fmt.Sprintf(`kubectl --kubeconfig $CLUSTER_DIR/kubeconfig config view --raw --flatten >kubeconfig
@@ -114,10 +114,10 @@ func (n *namespace) block(page unusedBlocks, text string) string {
 		n.t.Fatalf("%s: got %d blocks with %q, want 1", kubernetesPage, len(found), text)
 	}
 	page[found[0]] = false
-	install, image := regexp.MustCompile(`helm install \S+ \S+`), regexp.MustCompile(`ghcr.io/cairndb/(\S+):\S+`)
+	install, image := regexp.MustCompile(`helm install \S+ \S+`), regexp.MustCompile(`\$REGISTRY/(\S+):\S+`)
 	script := install.ReplaceAllString(found[0], "$0 -f test.yaml")
 	script = image.ReplaceAllString(script, testRegistry+"/$1:"+n.tag)
-	return strings.NewReplacer(publishedChart, "$CHART", "s3://bucket/shop", n.bucket()).Replace(script)
+	return strings.NewReplacer("deploy/chart", "$CHART", "s3://bucket/shop", n.bucket()).Replace(script)
 }
 
 // bucket returns the URL of the namespace's repository, quoted for the shell.
