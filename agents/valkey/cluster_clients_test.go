@@ -82,7 +82,7 @@ func TestClusterClientsFollowSwitchoversAndCrash(t *testing.T) {
 	runClusterApps(t, switchovers, killedServer)
 }
 
-// TestFaultsOfClusterClients produces the table in docs/how-to/valkey/cluster-clients.md.
+// TestFaultsOfClusterClients produces the figures in docs/how-to/valkey/cluster-clients.md.
 func TestFaultsOfClusterClients(t *testing.T) {
 	runClusterApps(t, switchovers, move, killedServer, crashedMachine, cutFromPeers, silentMachine, switchovers)
 }
