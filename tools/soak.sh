@@ -10,8 +10,12 @@
 # With the duration "none", only the named checks run. Without any, the script then only lists the missing checks, and
 # fails if there are some.
 #
-# tools/soak.passed has a line for each check that has passed: its name, the hash of the product code, and the commit
-# and day of the run. Commit that file, so that runs on different machines add up.
+# The duration "fix" is like "none", for a change of the product that can affect only the named checks. The other checks
+# stay passed. The duration "list" prints the names of all checks.
+#
+# The record has a line for each check that has passed: its name, the hash of the product code, and the commit and day
+# of the run. It is out/soak/passed, or tools/soak.passed if that file exists. Create and commit the latter while you
+# prepare a release, so that runs on different machines add up. tools/release/cut.sh removes it.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 
@@ -19,8 +23,11 @@ length=0
 if [[ ${1:-} =~ ^([1-9][0-9]*)([mh])$ ]]; then
 	length=$((BASH_REMATCH[1] * 60))
 	[ "${BASH_REMATCH[2]}" = m ] || length=$((length * 60))
-elif [ "${1:-}" != none ]; then
-	echo "invalid duration \"${1:-}\": write minutes or hours, such as 90m or 3h, or none" >&2
+elif ! [[ ${1:-} =~ ^(none|fix|list)$ ]]; then
+	echo "invalid duration \"${1:-}\": write minutes or hours, such as 90m or 3h, or none, fix or list" >&2
+	exit 2
+elif [[ $1 = fix && $# = 1 ]]; then
+	echo "name the checks that the fix can affect: make soak FOR=fix CHECKS=\"test e2e-real\"" >&2
 	exit 2
 fi
 
@@ -29,6 +36,8 @@ export GOFLAGS="${GOFLAGS:-} -count=1"
 export TEST_FLAGS=-v # otherwise go test would not print which tests were skipped
 unset FOR CHECKS MAKEFLAGS # otherwise the FOR of make soak would also apply to make jepsen
 mkdir -p $logs
+[ -f $record ] || record=$logs/passed
+touch $record
 
 # These files only test, measure or describe the product, or cut its release.
 not_product=('*.md' '*_test.go' '*/testdata/*' .ci .github Makefile bench docs linearizability shard/faulttest
@@ -92,8 +101,14 @@ endurance-valkey test-servers SUITE=endurance PACKAGES=./agents/valkey
 failover bench SUITE=postgres BENCH_FLAGS=--quick
 jepsen jepsen SUITE=quick
 jepsen-splits jepsen SUITE=splits
+endurance-sample jepsen SUITE=endurance
 search-oracle search SUITE=oracle N=300 FIRST=$seed
 search-splits search N=300 FIRST=$seed SEARCH_FLAGS=--splits"
+
+if [ "$1" = list ]; then
+	cut -d ' ' -f 1 <<<"$checks"
+	exit
+fi
 
 first=
 for name in "${@:2}"; do
@@ -102,6 +117,13 @@ for name in "${@:2}"; do
 		exit 2
 	fi
 done
+
+if [ "$1" = fix ]; then
+	for name in "${@:2}"; do
+		sed -i "/^$name /d" $record
+	done
+	sed -i -E "s/ [0-9a-f]{40} / $(product) /" $record # each line still names the commit on which its check ran
+fi
 
 # missing prints the checks that have not passed in full on the present product code.
 missing() {

@@ -11,6 +11,7 @@ version=${1:-}
 ! grep -q "^## $version " CHANGELOG.md || fail "$version is released already"
 notes=$(awk '/^## /{on = $2 == "Unreleased"; next} on && (NF || seen++)' CHANGELOG.md)
 grep -q '^- ' <<<"$notes" || fail "describe the changes under Unreleased in CHANGELOG.md"
+[[ $version = *-* ]] || tools/soak.sh none || fail "run the missing checks first, with make soak"
 
 # A published release has all of PostgreSQL's modules, for both architectures.
 type {x86_64,aarch64}-linux-gnu-gcc >/dev/null || fail "install the cross compiler"
@@ -29,4 +30,8 @@ echo "$notes" >out/release/NOTES.md
 
 echo "$version $(git rev-parse HEAD)" >tools/release/last
 git commit --quiet --message "release: check compatibility with $version from now on" tools/release/last
+if [[ $version != *-* && -f tools/soak.passed ]]; then
+	git rm --quiet tools/soak.passed
+	git commit --quiet --message "release: remove the record of the soak, which the tag v$version keeps"
+fi
 echo "tagged v$version; to publish it, run git push --follow-tags"
