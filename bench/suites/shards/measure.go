@@ -22,17 +22,21 @@ const (
 
 func (db *database) killBusiest(ctx context.Context, out *report.Block) error {
 	node := db.busiest()
-	err := db.underLoad(ctx, nil, out, func() error {
+	if err := db.failOver(ctx, node, out); err != nil {
+		return err
+	}
+	return db.startNode(node)
+}
+
+// failOver kills a node, and records the pauses of the shards that it has led.
+func (db *database) failOver(ctx context.Context, node int, out *report.Block) error {
+	return db.underLoad(ctx, nil, out, func() error {
 		for _, id := range db.ledBy(node) {
 			db.timeline.add("stop", id, time.Now())
 		}
 		db.kill(node)
 		return nil
 	})
-	if err != nil {
-		return err
-	}
-	return db.startNode(node)
 }
 
 func (db *database) drainBusiest(ctx context.Context, out *report.Block) error {

@@ -28,6 +28,7 @@ themselves: it lasts from Yield, or from the kill, until a copy has returned fro
   idle          CPU, log syncs, and the TCP segments of the whole machine, with and without shards, for --length
   drain, kill   the node with the most leaders is drained, or killed
   status        the duration of cairn status, also with a killed and with a hanging node (Cairn only)
+  scale         cairn status and one failover, to compare numbers of shards (Cairn only; must be the last part)
   join          some shards become large and others hot, and then a node joins (Cairn only)
   repair        a node is lost, and its copies are restored at --rate; compared with plain copying (Cairn only)
   grow          three nodes join; the moved bytes are compared with the fewest possible (Cairn only)
@@ -95,7 +96,7 @@ func Suite() suite.Suite {
 }
 
 func partNames() []string {
-	return []string{"idle", "drain", "kill", "status", "join", "decommission", "routes", "repair", "grow"}
+	return []string{"idle", "drain", "kill", "status", "join", "decommission", "routes", "repair", "grow", "scale"}
 }
 
 func (o *options) compare(ctx context.Context, env *suite.Env) error {
@@ -143,6 +144,7 @@ func (db *database) run(ctx context.Context) (err error) {
 		m := &cairnManager{db: db}
 		db.manager, parts["join"], parts["decommission"] = m, m.join, m.decommission
 		parts["status"], parts["repair"], parts["grow"] = m.status, m.repair, m.grow
+		parts["scale"] = m.scale
 		if db.subject == suite.Cairn {
 			parts["routes"] = m.routes
 		}

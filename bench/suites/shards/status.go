@@ -37,6 +37,18 @@ func (m *cairnManager) status(ctx context.Context, out *report.Block) error {
 	return errors.Join(m.timeStatus(ctx, "hanging node", out), process.Signal(syscall.SIGCONT))
 }
 
+// scale times cairn status and one failover. Unlike the parts status and kill, it does not wait for the node to return
+// and to get its leaders back, which takes long with 100,000 shards.
+func (m *cairnManager) scale(ctx context.Context, out *report.Block) error {
+	if err := m.timeStatus(ctx, "status", out); err != nil {
+		return err
+	}
+	if err := m.db.failOver(ctx, m.db.busiest(), out); err != nil {
+		return err
+	}
+	return m.timeStatus(ctx, "status without the node", out)
+}
+
 func (m *cairnManager) timeStatus(ctx context.Context, state string, out *report.Block) error {
 	var durations []time.Duration
 	for range statusCalls {
