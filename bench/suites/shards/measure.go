@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -18,6 +19,9 @@ import (
 const (
 	warmup    = 5 * time.Second
 	hotFactor = 4 // a hot shard gets this many times the writes of a normal shard
+	// Writes that take longer than slowWrite are counted, because percentiles of events of different lengths do not
+	// show which event has delayed more clients.
+	slowWrite = 100 * time.Millisecond
 )
 
 func (db *database) killBusiest(ctx context.Context, out *report.Block) error {
@@ -116,7 +120,10 @@ func (db *database) underLoad(ctx context.Context, hot []shard.ID, out *report.B
 	out.Add("pauses", float64(len(pauses)))
 	out.AddQuantiles("pause", pauses)
 	out.AddQuantiles("write before", samples.Latencies(start.Add(-warmup/2), start))
-	out.AddQuantiles("write meanwhile", samples.Latencies(start, end))
+	meanwhile := samples.Latencies(start, end)
+	out.AddQuantiles("write meanwhile", meanwhile)
+	slow := slices.DeleteFunc(meanwhile, func(d time.Duration) bool { return d <= slowWrite })
+	out.Add(fmt.Sprint("writes above ", slowWrite), float64(len(slow)))
 	out.CountErrors("failed or ambiguous writes", samples.Errors())
 	return err
 }
