@@ -46,6 +46,43 @@ func TestRepairStories(t *testing.T) {
 	})
 }
 
+func TestProgressOfRepairExcludesFinishedRepair(t *testing.T) {
+	w := newGroupWorld(5, "n1 n2 n3\nn1 n2 n3")
+	progress := func() (missing, done uint32) {
+		v := w.schedulers[0].Verdicts()
+		for _, total := range v.Totals {
+			missing += total.Count * (total.Wanted - total.Working)
+		}
+		for _, r := range v.Repairs {
+			done += r.CopiesDone
+		}
+		return missing, done
+	}
+	// await runs until a number of copies is missing, and returns how many count as rebuilt.
+	await := func(want uint32) uint32 {
+		t.Helper()
+		for range 300 {
+			w.run(time.Second)
+			if missing, done := progress(); missing == want {
+				return done
+			}
+		}
+		t.Fatalf("%d copies were never missing", want)
+		return 0
+	}
+	w.nodes[3].setStorage("down")
+	await(2)
+	await(0)
+	w.run(5 * time.Second)
+	if _, done := progress(); done != 2 {
+		t.Errorf("after the first repair: got %d rebuilt copies, want 2", done)
+	}
+	w.nodes[2].setStorage("down")
+	if done := await(2); done != 0 {
+		t.Errorf("after the second failure: got %d rebuilt copies, want 0", done)
+	}
+}
+
 // firstShard is the ID of the range of orders/0.
 const firstShard = 1000
 

@@ -38,6 +38,7 @@ type repair struct {
 	began, lastEnd base.Instant
 	copies         uint32
 	bytes          uint64
+	wasComplete    bool // Verdicts has reported that no copy is missing
 }
 
 // Verdicts returns the totals of the verdicts on all ranges, and the progress of repairs. See allocator.Snapshot.Totals
@@ -47,6 +48,7 @@ func (s *Scheduler) Verdicts() *kvpb.Verdicts {
 		s.SetPolicies(s.policyRecords)
 	}
 	out := Verdicts(s.snap, func(id base.RangeID) *metapb.RangeDescriptor { return s.ranges[id].desc })
+	s.forgetFinishedRepairs(out.Totals)
 	out.Repairs = s.repairProgress()
 	for _, b := range s.lastBlockedGoals {
 		if b.Window {
@@ -246,6 +248,22 @@ func (s *Scheduler) countRepair(e *entry) {
 
 // includes reports whether a copy that was started at this time continues the repair.
 func (r repair) includes(began base.Instant) bool { return began.Sub(r.lastEnd) < repairPause }
+
+// forgetFinishedRepairs keeps the copies of a finished repair from counting for the next failure. Until then they still
+// count, because other schedulers may be working on the same repair.
+func (s *Scheduler) forgetFinishedRepairs(totals []*kvpb.VerdictTotal) {
+	for k, r := range s.repairs {
+		lacksCopies := slices.ContainsFunc(totals, func(t *kvpb.VerdictTotal) bool {
+			return t.KeyspaceId == uint64(k) && !t.Unknown && t.Working < t.Wanted
+		})
+		if !lacksCopies {
+			r.wasComplete = true
+			s.repairs[k] = r
+		} else if r.wasComplete {
+			delete(s.repairs, k)
+		}
+	}
+}
 
 func (s *Scheduler) repairProgress() (out []*kvpb.RepairProgress) {
 	all, began := map[base.KeyspaceID]*kvpb.RepairProgress{}, map[base.KeyspaceID]base.Instant{}
