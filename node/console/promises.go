@@ -11,6 +11,8 @@ type promiseEntry struct {
 	Summary string   `json:"summary"`
 	Details []string `json:"details,omitempty"`
 	Kept    bool     `json:"kept,omitempty"`
+	// ShardGroup is not set for keyspaces, which hold Cairn's own data and that of its clients.
+	ShardGroup bool `json:"shardGroup,omitempty"`
 	// Unavailable is set if some shards accept no writes.
 	Unavailable bool `json:"unavailable,omitempty"`
 	// Rebuilt and Missing count the copies of a repair.
@@ -29,6 +31,7 @@ func (s *sample) addPromises(isOutdated bool) {
 			Summary:     text.Summary,
 			Details:     text.Details,
 			Kept:        text.Promise.Kept,
+			ShardGroup:  text.Promise.ShardGroup,
 			Unavailable: text.Promise.Unavailable.GetCount() > 0,
 			Rebuilt:     text.Promise.Repair.GetCopiesDone(),
 			Missing:     text.Promise.Repair.GetCopiesMissing(),

@@ -2,7 +2,7 @@
 
 export interface Entries {
   cluster: { self: number; reporter?: number; failedAfter?: number; staleSince?: number; partial?: boolean; surveyed?: boolean; problems?: number }
-  promise: { summary: string; details?: string[]; kept?: boolean; unavailable?: boolean; rebuilt?: number; missing?: number }
+  promise: { summary: string; details?: string[]; kept?: boolean; shardGroup?: boolean; unavailable?: boolean; rebuilt?: number; missing?: number }
   problem: {
     kind: string
     cause: string

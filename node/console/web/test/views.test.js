@@ -45,6 +45,21 @@ describe('generated views', () => {
     }
   })
 
+  it('keeps the picture of a small cluster on the first screen while copies are missing', async t => {
+    const frames = clusterWithSilentNode(9)
+    for (const [rank, name] of ['orders', 'root', 'meta', 'default'].entries()) {
+      const details = [`${name} misses a copy`, 'repair: 0 of 1 copy rebuilt']
+      frames[0].set[`promise/${rank}`] = { summary: `${name}: PROMISE NOT KEPT`, shardGroup: rank === 0, details, missing: 1 }
+    }
+    const view = await serveView(cluster.host, frames)
+    t.after(view.close)
+    await visit(browser, view.url, async page => {
+      await shows(page, 'Orders misses a copy')
+      const { y, height } = await page.locator('canvas').last().boundingBox()
+      assert.ok(y + height < 800, `the picture ends at ${y + height} px`)
+    })
+  })
+
   it('shows the keys, the memory and the load of a shard', async t => {
     const frames = clusterWithSilentNode(3)
     frames[0].set['range/1000'].owns = 'slots 0-1365'

@@ -26,7 +26,7 @@ export function status(op: Operation) {
   if (!op.active) return sentence(op.outcome ?? op.state)
   return [
     op.until && `Until ${clock(op.until)}.`,
-    op.rollout?.reverting && 'It is being rolled back.',
+    op.rollout?.reverting && `It is being rolled back${op.rollout.failure ? `, because ${op.rollout.failure}` : ''}.`,
     total > 0 && `${number(done)} of ${number(total)} ${what}.`,
     op.state === 'paused' ? 'Paused.' : op.estimate && `About ${duration(op.estimate)} for the rest.`,
     op.waiting && sentence(op.waiting),

@@ -13,6 +13,7 @@ import { Load } from './Load'
 import { Progress } from './Operations'
 
 const MOST_PROBLEMS = 5
+const MOST_ROWS_ABOVE_PROBLEMS = 12 // a taller picture would push the problems off the screen
 const MOST_DATABASES = 3 // each asks the cluster for its status
 
 /** servedText says how many shards or ranges are served, without a full stop. */
@@ -34,9 +35,13 @@ export function Overview() {
   const databases = useMemo(() => shards.filter(databaseOf), [shards])
   const needs = `${total === 0 ? 'Nothing' : `${capital(word(total))} thing${total > 1 ? 's' : ''}`} ${verb(total > 1 ? 'need' : 'needs')} you.`
   const known = total > 0 || (info?.surveyed && info.problems === 0)
+  const rows = shownRows()
+  const picture = <Picture rows={rows} kind={mainKind()} tools />
+  const isPictureFirst = rows.length <= MOST_ROWS_ABOVE_PROBLEMS
   return (
     <Page title="Overview" headline={`${servedText(mainKind())}. ${known ? needs : ''}`.trim()} command="cairn status">
       <Promises />
+      {isPictureFirst && picture}
       {total + active.length > 0 && (
         <div class="two lead">
           {total > 0 && (
@@ -53,7 +58,7 @@ export function Overview() {
           {active.length > 0 && <section><h2>Under way</h2><ul class="items">{active.map(op => <Progress key={op.id} op={op} />)}</ul></section>}
         </div>
       )}
-      <Picture rows={shownRows()} kind={mainKind()} tools />
+      {!isPictureFirst && picture}
       {shards.length === 0 && !info?.partial && !isPast() && total === 0 && <NextSteps missing={3 - nodes.length} address={nodes[0]?.address} />}
       {databases.slice(0, MOST_DATABASES).map(range => <Database key={range.id} range={range} />)}
       {databases.length > MOST_DATABASES && <p class="foot"><a href={href('shards')}>{count(databases.length - MOST_DATABASES, 'more shard')}</a></p>}
@@ -62,18 +67,23 @@ export function Overview() {
   )
 }
 
-/** Promises has the first lines of cairn status. */
+/** Promises has the first lines of cairn status. While a shard group has a problem too, a keyspace that serves gets one line. */
 function Promises() {
   const { promises } = cluster()
   if (promises.length === 0) return null
+  const isGroupTroubled = promises.some(p => p.shardGroup && !p.kept)
   return (
     <section class="promises" aria-label="Promises">
       <h2>Promises</h2>
       <ul class="items">
-        {promises.map(({ summary, details = [], kept, unavailable, rebuilt = 0, missing = 0 }) => (
+        {promises.map(({ summary, details = [], kept, shardGroup, unavailable, rebuilt = 0, missing = 0 }) => (
           <Item mark={kept ? 'copy' : unavailable ? 'dead' : 'stuck'} title={summary}>
-            {missing > 0 && <Bar part={rebuilt / (rebuilt + missing)} />}
-            {details.map(line => <p><Linked text={capital(line)} /></p>)}
+            {(shardGroup || unavailable || !isGroupTroubled) && (
+              <>
+                {missing > 0 && <Bar part={rebuilt / (rebuilt + missing)} />}
+                {details.map(line => <p><Linked text={capital(line)} /></p>)}
+              </>
+            )}
           </Item>
         ))}
       </ul>
