@@ -35,6 +35,7 @@ const usage = `shardkv is a small database whose shards Cairn manages.
   shardkv scan [FROM [TO]]     print the keys from FROM up to, but not including, TO, with their values
   shardkv load                 write continuously, and print the rate and the longest wait of each second
   shardkv load --hot 1m        write 400 keys a second, most of them in a hot spot that moves every minute
+  shardkv verify               write 200 keys a second and read them back; each line of input prints a report
 
 Create its shards first:  cairn shard-group create demo --shards 24
 `
@@ -64,6 +65,8 @@ func run(ctx context.Context, args []string) error {
 	listen := f.String("listen", "127.0.0.1:7500", "serve: address for clients of the database")
 	cairnAddr := f.String("cairn", "127.0.0.1:7400",
 		"address of any Cairn node; for serve, the address on which the embedded node listens")
+	advertise := f.String("advertise", "", "serve: address at which others reach --listen, if a proxy is between them")
+	cairnAdvertise := f.String("cairn-advertise", "", "serve: the same for --cairn")
 	join := f.String("join", "", "serve: addresses of the cluster's first Cairn nodes, this one included")
 	locality := f.String("locality", "", "serve: location of the node, such as zone=a")
 	replaceLost := f.Bool("replace-lost", false, "serve: retire the previous node at this address, whose store is lost")
@@ -74,7 +77,7 @@ func run(ctx context.Context, args []string) error {
 		"directory with the certificates for a secure cluster, from cairn user add")
 	socket := f.String("socket", "",
 		"serve: let the Cairn node of another process manage the shards, through this Unix socket; "+
-			"--cairn, --join and --group are unused")
+			"--cairn, --join, --advertise and --group are unused")
 	group := f.String("group", "demo", "name of the shard group")
 	hot := f.Duration("hot", 0, "load: send most writes to a hot spot, which moves after this time")
 	duration := f.Duration("for", 0, "load: stop after this time")
@@ -88,6 +91,7 @@ func run(ctx context.Context, args []string) error {
 			Store:         filepath.Join(*dir, "cairn"),
 			Name:          *name,
 			Listen:        *cairnAddr,
+			Advertise:     *cairnAdvertise,
 			Join:          strings.FieldsFunc(*join, func(r rune) bool { return r == ',' }),
 			Token:         os.Getenv("CAIRN_TOKEN"),
 			Insecure:      *insecure,
@@ -95,7 +99,7 @@ func run(ctx context.Context, args []string) error {
 			ReplaceLost:   *replaceLost,
 			UnsafeTesting: *unsafe,
 			Logger:        log,
-		}, *group)
+		}, *group, *advertise)
 		if *socket != "" {
 			manage = func(ctx context.Context, db *shardkv.DB, _ string) error { return agent.Serve(ctx, *socket, db) }
 		}
@@ -133,6 +137,8 @@ func run(ctx context.Context, args []string) error {
 		return scan(ctx, kv, f.Arg(0), f.Arg(1))
 	case args[0] == "load" && f.NArg() == 0:
 		return load(ctx, kv, *hot, *duration)
+	case args[0] == "verify" && f.NArg() == 0:
+		return verify(ctx, kv, os.Stdin, os.Stdout)
 	}
 	return fmt.Errorf("unknown command %q\n\n%s", strings.Join(args, " "), usage)
 }
@@ -193,9 +199,9 @@ func serve(
 var errRestart = errors.New(`restart requested by "cairn restart"`)
 
 // withNode lets a Cairn node in this process manage the shards.
-func withNode(cfg cairn.Config, group string) func(context.Context, *shardkv.DB, string) error {
+func withNode(cfg cairn.Config, group, advertise string) func(context.Context, *shardkv.DB, string) error {
 	return func(ctx context.Context, db *shardkv.DB, endpoint string) error {
-		cfg.Shards = []cairn.ShardGroup{{Name: group, Endpoint: endpoint, Storage: db}}
+		cfg.Shards = []cairn.ShardGroup{{Name: group, Endpoint: cmp.Or(advertise, endpoint), Storage: db}}
 		ctx, stop := context.WithCancelCause(ctx)
 		defer stop(nil)
 		cfg.Restart = func() { stop(errRestart) }
