@@ -36,11 +36,13 @@ help: ## list these targets; docs/contributing/testing.md explains when to run w
 	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z0-9-]+:.*## / {printf "  %-14s %s\n", $$1, $$2}' Makefile
 
 demo.default = bin/cairn demo --database bin/shardkv
+demo.tour    = $(demo.default) --tour
+demo.record  = tools/record-tour.sh
 demo.splits  = $(demo.default) --hot-spot
 
 # The first build is quicker if the compiler collects less garbage, and the linker omits the debugger's tables.
 .PHONY: demo
-demo: ## run a small sharded database in three processes; SUITE=splits adds a hot spot that splits it
+demo: ## run a sharded database in three zones to play with; SUITE=tour runs unattended, splits adds a hot spot
 	GOGC=400 go build -buildvcs=$(VCS) -ldflags=-w -o bin/ ./cmd/cairn ./examples/shardkv/cmd/shardkv
 	$(suite)
 

@@ -15,10 +15,6 @@ const bootClock = unix.CLOCK_MONOTONIC_RAW
 // DependentChild equals OwnGroup. macOS has no parent-death signal, so the child outlives a parent that is killed.
 func DependentChild() *syscall.SysProcAttr { return OwnGroup() }
 
-// CommandLine returns the arguments of a process, each followed by a zero byte. They are preceded by their count and
-// the path of the program, and followed by the environment.
-func CommandLine(pid int) ([]byte, error) { return unix.SysctlRaw("kern.procargs2", pid) }
-
 // KnownSameFile returns false, so that the caller uses os.Stat. Only Linux has a cheaper way.
 func KnownSameFile(string, os.FileInfo) bool { return false }
 

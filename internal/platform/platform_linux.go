@@ -1,7 +1,6 @@
 package platform
 
 import (
-	"fmt"
 	"os"
 	"syscall"
 
@@ -14,9 +13,6 @@ const bootClock = unix.CLOCK_BOOTTIME
 func DependentChild() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }
-
-// CommandLine returns the arguments of a process, each followed by a zero byte.
-func CommandLine(pid int) ([]byte, error) { return os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)) }
 
 // KnownSameFile reports whether path leads to the file that info describes. info is a result of os.Stat, or nil. A
 // result of false proves nothing, because the system call may be unavailable.

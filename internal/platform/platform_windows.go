@@ -48,7 +48,6 @@ func OwnGroup() *syscall.SysProcAttr       { return nil }
 func OwnSession() *syscall.SysProcAttr     { return nil }
 func DependentChild() *syscall.SysProcAttr { return nil }
 func Kill(int) error                       { return errNoNodes }
-func CommandLine(int) ([]byte, error)      { return nil, errNoNodes }
 
 // KnownSameFile returns false, so that the caller uses os.Stat. Only Linux has a cheaper way.
 func KnownSameFile(string, os.FileInfo) bool { return false }

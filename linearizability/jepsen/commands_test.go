@@ -25,6 +25,9 @@ var readOnlyCommands = []string{
 // exemptCommands change something, but the harness does not run them. The values are the reasons.
 var exemptCommands = map[string]string{
 	"ca init":          "a run is secure or insecure from its start to its end",
+	"demo add":         "it belongs to cairn demo, which runs a separate cluster",
+	"demo cut":         "it belongs to cairn demo, which runs a separate cluster",
+	"demo heal":        "it belongs to cairn demo, which runs a separate cluster",
 	"demo kill":        "it belongs to cairn demo, which runs a separate cluster",
 	"init":             "the nodes of a run create their cluster with --bootstrap-expect",
 	"join":             "it needs systemd; TestSetup in tools/release kills and repeats it",

@@ -77,7 +77,13 @@ func runAgent(ctx context.Context, out io.Writer, name string, shards int) error
 	if err := m.writeAgentFiles(ctx, out); err != nil {
 		return errors.Join(fmt.Errorf("demo: %w", err), os.RemoveAll(m.dir))
 	}
-	err = m.runProcesses(ctx, func(ctx context.Context) error { return m.setUp(ctx, out) })
+	err = m.runProcesses(ctx, func(ctx context.Context) error {
+		if err := m.setUp(ctx, out); err != nil {
+			return err
+		}
+		<-ctx.Done()
+		return nil
+	})
 	if stopErr := m.stopAgents(context.WithoutCancel(ctx)); stopErr != nil {
 		return errors.Join(err, fmt.Errorf("demo: %s stays, because servers may still use it: %w", m.dir, stopErr))
 	}
@@ -102,7 +108,7 @@ func newManaged(ctx context.Context, name string, shards int) (*managed, error) 
 	if err != nil {
 		return nil, err
 	}
-	d, err := newDatabase(self, agentNodes, nil /* cairn */)
+	d, err := newDatabase(self, agentNodes)
 	if err != nil {
 		return nil, err
 	}
@@ -115,10 +121,9 @@ func newManaged(ctx context.Context, name string, shards int) (*managed, error) 
 		agent.Ports[key] = portOf(free[i+1])
 	}
 	m := &managed{database: d, agent: agent, shards: shards}
-	m.args, m.token = m.startArgs, pki.NewToken().Text()
-	for i := range m.processes {
-		node := &m.processes[i]
-		node.Group, node.Endpoint = agent.Group, agentAddress(i, agent.Port)
+	m.group, m.args, m.token = agent.Group, m.startArgs, pki.NewToken().Text()
+	for i, node := range m.processes {
+		node.Endpoint = agentAddress(i, agent.Port)
 		node.Host = node.Dir // the store has the admin's socket
 	}
 	return m, nil
@@ -138,7 +143,7 @@ func (m *managed) startArgs(node *process) []string {
 	return []string{
 		"start", "--name", node.Name, "--store", node.Dir, "--listen", node.Address,
 		"--agent", "program=" + m.agent.Path + ",file=" + agentFile(node),
-		"--join", strings.Join(m.addresses, ","), "--bootstrap-expect", strconv.Itoa(len(m.addresses)),
+		"--join", strings.Join(node.Join, ","), "--bootstrap-expect", strconv.Itoa(len(node.Join)),
 	}
 }
 
@@ -173,7 +178,7 @@ func (m *managed) writeAgentFiles(ctx context.Context, out io.Writer) error {
 	}
 	for i := range m.processes {
 		text, err := m.agentText(i, keys)
-		if err := cmp.Or(err, os.WriteFile(agentFile(&m.processes[i]), text, 0o644)); err != nil {
+		if err := cmp.Or(err, os.WriteFile(agentFile(m.processes[i]), text, 0o644)); err != nil {
 			return err
 		}
 	}
@@ -191,7 +196,7 @@ func (m *managed) check(ctx context.Context, step profile.Step, keys map[string]
 // agentText returns the file of the agent on a node, with further keys.
 func (m *managed) agentText(node int, keys map[string]any) ([]byte, error) {
 	file := maps.Clone(keys)
-	file["directory"] = m.agentDir(&m.processes[node])
+	file["directory"] = m.agentDir(m.processes[node])
 	file["listen"], file["http"] = agentAddress(node, m.agent.Port), agentAddress(node, m.agent.HTTPPort)
 	for key, port := range m.agent.Ports {
 		file[key] = agentAddress(node, port)
@@ -203,9 +208,9 @@ func (m *managed) agentText(node int, keys map[string]any) ([]byte, error) {
 func (m *managed) setUp(ctx context.Context, out io.Writer) error {
 	ctx, cancel := context.WithTimeout(ctx, agentSetupTime+time.Duration(m.shards)*shardSetupTime)
 	defer cancel()
-	fmt.Fprintf(out, "starting %d nodes in %s\n", len(m.addresses), m.dir)
+	fmt.Fprintf(out, "starting %d nodes in %s\n", len(m.processes), m.dir)
 	for i := range m.processes {
-		if err := m.awaitAgent(ctx, &m.processes[i]); err != nil {
+		if err := m.awaitAgent(ctx, m.processes[i]); err != nil {
 			return err
 		}
 	}
@@ -244,7 +249,7 @@ func (m *managed) setUp(ctx context.Context, out io.Writer) error {
 // awaitAgent waits until a node is a member of the cluster, and its agent has attached.
 func (m *managed) awaitAgent(ctx context.Context, node *process) error {
 	check := func(cl clusterpb.ClusterClient) error {
-		req := &clusterpb.NodeStatusRequest{Shards: &clusterpb.ListShardsRequest{Group: node.Group}}
+		req := &clusterpb.NodeStatusRequest{Shards: &clusterpb.ListShardsRequest{Group: m.group}}
 		own, err := cl.NodeStatus(ctx, req)
 		if err != nil || len(own.Agents) == 0 || own.Agents[0].Problem != "" {
 			return cmp.Or(err, fmt.Errorf("the agent of %s has not attached: see %s", node.Name, m.agentDir(node)))
@@ -315,10 +320,10 @@ func (m *managed) printInstructions(out io.Writer, v profile.Values) error {
 func (m *managed) stopAgents(ctx context.Context) error {
 	var errs []error
 	for _, node := range m.processes {
-		_, err := installed.Run(ctx, m.agent.Path, nil /* input */, "stop", agentFile(&node))
+		_, err := installed.Run(ctx, m.agent.Path, nil /* input */, "stop", agentFile(node))
 		// The command also fails if the agent has never started. It then has no directory for the shard.
-		if _, statErr := os.Stat(filepath.Join(m.agentDir(&node), "0")); err != nil && !os.IsNotExist(statErr) {
-			errs = append(errs, fmt.Errorf("%s stop %s: %w", m.agent.Program(), agentFile(&node), err))
+		if _, statErr := os.Stat(filepath.Join(m.agentDir(node), "0")); err != nil && !os.IsNotExist(statErr) {
+			errs = append(errs, fmt.Errorf("%s stop %s: %w", m.agent.Program(), agentFile(node), err))
 		}
 	}
 	return errors.Join(errs...)

@@ -177,10 +177,7 @@ func etcdctlHint(etcdctl string) string {
 // printUsage prints the addresses of the demo, and commands to try.
 func printUsage(w io.Writer, addresses []string, keyspace string, keyspaceAddresses []string) error {
 	cairn, etcdctl := commandPaths(os.Args[0])
-	host := " --host " + addresses[0]
-	if addresses[0] == cli.DefaultAddress {
-		host = ""
-	}
+	host := hostFlag(addresses[0])
 	var b strings.Builder
 	fmt.Fprintf(&b, "A cluster of %s is running at:\n  %s\n",
 		cli.Plural(len(addresses), "node", "nodes"), strings.Join(addresses, "\n  "))

@@ -1,18 +1,14 @@
 package demo
 
 import (
+	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -21,117 +17,99 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/await"
 	"github.com/cairndb/cairn/internal/freeport"
-	"github.com/cairndb/cairn/internal/platform"
 )
 
-// database is a database of several processes, each with an embedded Cairn node.
-type database struct {
-	program, dir string
-	addresses    []string // addresses of the Cairn nodes
-	cairn        Runner
-	args         func(*process) []string // of program
-	token        string                  // makes the cluster secure, unless it is empty
+const (
+	groupName = "demo"
+	// replaceAfter starts a repair while the user watches. A reboot would copy data too, so it suits only a demo.
+	replaceAfter = "replace_after=3s"
+	// repairPolicy also turns off the trials, with which Cairn would start if one of a zone's few nodes fails.
+	repairPolicy = replaceAfter + " failed_share=100%"
+)
 
-	mu        sync.Mutex // guards the PIDs in processes, and writes to processFile
-	processes []process
+var zones = []string{"a", "b", "c"}
+
+// Runner executes a command line of cairn in this process, and returns its exit code.
+type Runner func(ctx context.Context, e cli.Env, args []string) int
+
+// embedded is a database whose processes embed their nodes. Its program must accept the same arguments as shardkv.
+type embedded struct {
+	*database
+	cairn Runner
 }
 
-// newDatabase prepares count processes of a program, which must accept the same flags as shardkv.
-func newDatabase(program string, count int, cairn Runner) (*database, error) {
-	listeners, err := listenForNodes(count)
+// runEmbedded starts count processes of a program in three zones, and calls run.
+func runEmbedded(
+	ctx context.Context, out io.Writer, program string, count int, cairn Runner,
+	run func(context.Context, *embedded) error,
+) error {
+	d, err := newDatabase(program, count)
 	if err != nil {
-		return nil, err
+		return fmt.Errorf("demo: %w", err)
 	}
-	d := &database{program: program, cairn: cairn}
-	d.args = d.serveArgs
-	endpoints, err := freeport.Reserve(count)
-	for _, l := range listeners {
-		d.addresses = append(d.addresses, l.Addr().String())
-		err = errors.Join(err, l.Close()) // frees the port for the database's process
+	d.group, d.args, d.network = groupName, serveArgs, newNetwork(d.zonesOfProcesses)
+	for i, p := range d.processes {
+		if err := p.placeIn(zones[i%len(zones)]); err != nil {
+			return errors.Join(fmt.Errorf("demo: %w", err), os.RemoveAll(d.dir))
+		}
 	}
-	if err != nil {
-		return nil, err
-	}
-	d.dir, err = os.MkdirTemp("", "cairn-demo-")
-	for i, address := range d.addresses {
-		name := "demo" + strconv.Itoa(i+1)
-		d.processes = append(d.processes, process{
-			Name:     name,
-			Dir:      filepath.Join(d.dir, name),
-			Group:    groupName,
-			Address:  address,
-			Host:     address,
-			Endpoint: endpoints[i],
-		})
-	}
-	return d, err
+	err = d.runProcesses(ctx, func(ctx context.Context) error { return run(ctx, &embedded{d, cairn}) })
+	return errors.Join(err, d.remove(out))
 }
 
-func (d *database) serveArgs(p *process) []string {
+// placeIn puts a process into a zone, behind the relays of the network.
+func (p *process) placeIn(zone string) error {
+	free, err := freeport.Reserve(3)
+	if err != nil {
+		return err
+	}
+	p.Zone, p.Endpoint = zone, free[0]
+	p.Behind = map[string]string{p.Endpoint: free[1], p.Address: free[2]}
+	return nil
+}
+
+func serveArgs(p *process) []string {
 	return []string{
-		"serve", "--name", p.Name, "--dir", p.Dir, "--group", p.Group,
-		"--listen", p.Endpoint, "--cairn", p.Address, "--join", strings.Join(d.addresses, ","),
+		"serve", "--name", p.Name, "--dir", p.Dir, "--group", groupName, "--locality", "zone=" + p.Zone,
+		"--listen", p.Behind[p.Endpoint], "--advertise", p.Endpoint,
+		"--cairn", p.Behind[p.Address], "--cairn-advertise", p.Address, "--join", strings.Join(p.Join, ","),
 	}
 }
 
-// keepRunning restarts a process whenever a signal has ended it. It returns when the process fails, or ctx ends.
-func (d *database) keepRunning(ctx context.Context, p *process) error {
-	for {
-		var exit *exec.ExitError
-		if err := d.run(ctx, p); err != nil && (!errors.As(err, &exit) || exit.Exited()) {
-			log, _ := os.ReadFile(p.Dir + ".log") // the error is useful without it
-			return fmt.Errorf("%s failed: %w\n%s", p.Name, err, log[max(0, len(log)-logTail):])
-		}
-		select {
-		case <-time.After(restartDelay):
-		case <-ctx.Done():
-			return ctx.Err()
-		}
+// add starts another process. If zone is empty, it chooses the zone that has the fewest processes.
+func (d *database) add(zone string) (process, error) {
+	living := d.list(func(p process) bool { return !p.state.isDead })
+	if len(living) >= maxNodes {
+		return process{}, fmt.Errorf("the demo runs at most %d nodes: first run cairn demo kill --for-good", maxNodes)
 	}
-}
-
-func (d *database) run(ctx context.Context, p *process) error {
-	log, err := os.OpenFile(p.Dir+".log", os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
-	if err != nil {
-		return err
+	sizes := map[string]int{}
+	for _, p := range living {
+		sizes[p.Zone]++
 	}
-	defer log.Close()
-	c := exec.CommandContext(ctx, d.program, d.args(p)...)
-	c.Env = append(os.Environ(), cli.TokenEnv+"="+d.token)
-	c.Stdout, c.Stderr = log, log
-	c.SysProcAttr = platform.DependentChild() // Ctrl-C reaches only this process, which then kills the others
-	if err := c.Start(); err != nil {
-		return err
-	}
-	if err := d.setPID(p, c.Process.Pid); err != nil {
-		return err
-	}
-	return c.Wait()
-}
-
-// setPID records a process for cairn demo kill.
-func (d *database) setPID(p *process, pid int) error {
+	zone = cmp.Or(zone, slices.MinFunc(zones, func(a, b string) int { return sizes[a] - sizes[b] }))
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	p.PID = pid
-	raw, err := json.Marshal(d.processes)
+	address, err := freeport.Reserve(1)
 	if err != nil {
-		return err
+		return process{}, err
 	}
-	next := filepath.Join(d.dir, "processes")
-	if err := os.WriteFile(next, raw, 0o600); err != nil {
-		return err
+	p := d.nextProcess(address[0], addressesOf(living))
+	if err := p.placeIn(zone); err != nil {
+		return process{}, err
 	}
-	return os.Rename(next, processFile())
+	d.processes = append(d.processes, p)
+	d.keep(p)
+	return *p, nil
 }
 
-// createShards creates the group once the nodes have joined, and waits until all shards have a leader.
-func (d *database) createShards(ctx context.Context, group *metapb.ShardGroup) error {
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+// createShards creates the group once the nodes have joined, and waits until the cluster keeps its promises.
+func (d *embedded) createShards(ctx context.Context, group *metapb.ShardGroup) error {
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	copies := uint32(3)
-	if len(d.addresses) < 3 {
+	nodes, copies := len(d.list(anyProcess)), uint32(3)
+	if nodes < 3 {
 		copies = 1
 	}
 	req := &clusterpb.CreateKeyspaceRequest{
@@ -139,58 +117,76 @@ func (d *database) createShards(ctx context.Context, group *metapb.ShardGroup) e
 		ShardGroup: group,
 		Placement:  &metapb.PlacementPolicy{Replicas: copies},
 	}
-	create := func(cl clusterpb.ClusterClient) error {
-		if _, err := cl.CreateKeyspace(ctx, req); err != nil && status.Code(err) != codes.AlreadyExists {
+	// Cairn's own ranges start with one replica. They need more to survive cairn demo kill.
+	err := retryEvery(ctx, observeInterval, func() error {
+		p, err := d.observe(ctx)
+		return cmp.Or(err, p.checkMembers(nodes), p.checkKept())
+	})
+	if err != nil {
+		return err
+	}
+	err = retryCall(ctx, d.host(), func(cl clusterpb.ClusterClient) error {
+		if _, err := cl.CreateKeyspace(ctx, req); status.Code(err) != codes.AlreadyExists {
 			return err
 		}
-		resp, err := cl.Status(ctx, &clusterpb.StatusRequest{Ranges: true})
-		// Cairn's own ranges start with one replica. Wait until they have enough to survive cairn demo kill.
-		for _, r := range resp.GetRanges() {
-			voters := slices.DeleteFunc(r.Replicas, func(p *clusterpb.ReplicaEntry) bool {
-				return p.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER
-			})
-			if len(voters) < int(copies) {
-				return fmt.Errorf("%s is not replicated yet", cli.RangeName(r.Descriptor_))
-			}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	if err := d.retryCommand(ctx, io.Discard, strings.Fields("policy set "+repairPolicy)...); err != nil {
+		return err
+	}
+	return retryEvery(ctx, observeInterval, func() error {
+		p, err := d.observe(ctx)
+		return cmp.Or(err, p.checkLeaders(), p.checkKept())
+	})
+}
+
+// retryCommand repeats a command of cairn until it succeeds or ctx ends.
+func (d *embedded) retryCommand(ctx context.Context, out io.Writer, args ...string) error {
+	return retry(ctx, func() error { return d.command(ctx, out, args...) })
+}
+
+// command runs a command of cairn on a reachable node. The command does not see the user's variables, which may
+// describe another cluster.
+func (d *embedded) command(ctx context.Context, out io.Writer, args ...string) error {
+	var stderr strings.Builder
+	e := cli.Env{Out: out, Err: &stderr, Getenv: func(string) string { return "" }}
+	if d.cairn(ctx, e, slices.Concat(args, []string{"--host", d.host()})) != cli.ExitOK {
+		return errors.New(strings.TrimSpace(stderr.String()))
+	}
+	return nil
+}
+
+// retryCall repeats a call to a node until it succeeds or ctx ends.
+func retryCall(ctx context.Context, host string, f func(clusterpb.ClusterClient) error) error {
+	return retry(ctx, func() error { return call(host, f) })
+}
+
+func call(host string, f func(clusterpb.ClusterClient) error) error {
+	conn, err := (&cli.Host{Address: host}).Dial()
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close() }()
+	return f(clusterpb.NewClusterClient(conn))
+}
+
+// retry repeats a function until it succeeds or ctx ends. It then returns the last error that ctx has not caused.
+func retry(ctx context.Context, try func() error) error { return retryEvery(ctx, pollInterval, try) }
+
+func retryEvery(ctx context.Context, interval time.Duration, try func() error) error {
+	var last error
+	stopped := await.Loop{Interval: interval}.Until(ctx, func(context.Context) (bool, error) {
+		err := try()
+		if deadline, ok := ctx.Deadline(); ctx.Err() == nil && (!ok || time.Now().Before(deadline)) {
+			last = err
 		}
-		return err
+		return err == nil, nil
+	})
+	if stopped == nil {
+		return nil
 	}
-	if err := retryCall(ctx, d.addresses[0], create); err != nil {
-		return err
-	}
-	return awaitLeaders(ctx, d.addresses[0], groupName)
+	return cmp.Or(last, stopped)
 }
-
-func (d *database) printUsage(w io.Writer) error {
-	cairn, etcdctl := commandPaths(os.Args[0])
-	host, cairnFlag := "", ""
-	if d.addresses[0] != cli.DefaultAddress {
-		host, cairnFlag = " --host "+d.addresses[0], " --cairn "+d.addresses[0]
-	}
-	_, err := fmt.Fprintf(w, `A database of %[1]d processes with %[2]d shards is running. Each process has a Cairn node:
-  %[3]s
-Press Ctrl-C to stop it and delete its data.
-
-Watch it in a browser:
-  http://%[12]s/
-
-In a second terminal, list the leaders and start a write load:
-  %[4]s shard ls %[5]s%[6]s
-  %[7]s load%[8]s
-
-Kill the process that leads the most shards, and watch the others take over. It restarts after %[9]s:
-  %[4]s demo kill --busiest
-
-Cairn also serves etcd's API%[13]s:
-  export ETCDCTL_ENDPOINTS=%[10]s
-  %[11]s put greeting hello
-  %[11]s member list -w table
-
-To watch shards split and merge, start the demo with --hot-spot, or with make demo SUITE=splits.
-`, len(d.addresses), shardCount, strings.Join(d.addresses, "\n  "), cairn, groupName, host, d.program,
-		cairnFlag, restartDelay, strings.Join(d.addresses, ","), etcdctl, d.addresses[0], etcdctlHint(etcdctl))
-	return err
-}
-
-// Runner executes a command line of cairn in this process, and returns its exit code.
-type Runner func(ctx context.Context, e cli.Env, args []string) int

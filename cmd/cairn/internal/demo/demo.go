@@ -4,33 +4,31 @@ package demo
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"io"
 	"log/slog"
-	"os"
 	"os/signal"
-	"sync"
 	"syscall"
+	"time"
 
 	"github.com/spf13/cobra"
 
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/platform"
 )
-
-// maxNodes limits the nodes of a demo: they share one machine, and each has a store and one Raft loop per core.
-const maxNodes = 9
 
 // Command returns the command cairn demo. The demo sets policies and follows events as a user would, by passing
 // command lines to run.
 func Command(e cli.Env, run Runner) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "demo [NAME]",
-		Short: "Run a temporary cluster in one process",
+		Short: "Run a temporary cluster to try Cairn",
 		Long: `Run a cluster of several nodes in one process, on the loopback interface, until Ctrl-C. Its stores
 are deleted when it ends.
+
+With --database, each node is a process of a sharded database, in the zone a, b or c. Clients write to it, and read each
+acknowledged write back. The commands below disturb it, and the demo prints where the copies are. With --tour, the demo
+grows the cluster, loses a node, repairs it, loses a zone and rolls out a bad setting. It checks the outcome of each
+step, and ends after about a minute. The tour needs Linux.
 
 With NAME, it runs three copies of a database under the agent cairn-NAME, with the declaration of cairn setup NAME.
 That needs Linux, and the database's own programs. With --shards, the database spreads its keys over several shards, and
@@ -40,25 +38,48 @@ the demo prints what it cannot do then.`,
   cairn demo postgres
   cairn demo valkey --shards 6
   cairn demo --database bin/shardkv     # then run: cairn demo kill --busiest
+  cairn demo --database bin/shardkv --tour
   cairn demo --database bin/shardkv --hot-spot
   cairn demo --listen-keyspace shards   # then run: cairn keyspace create shards --sharded`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	nodes := c.Flags().Int("nodes", 3, fmt.Sprintf("run `N` nodes, 1 to %d", maxNodes))
+	cli.DescribeExit(c, cli.ExitOK, "The demo was stopped, or the tour has passed.")
+	cli.DescribeExit(c, exitLostWrite, "The database has lost an acknowledged write, or returned an older value.")
+	cli.DescribeExit(c, exitTourFailed, "A step of the tour has not reached its goal, or the tour was interrupted.")
+	nodes := c.Flags().Int("nodes", 0,
+		fmt.Sprintf("run `N` nodes, 1 to %d (default: 3, or %d with --database)", maxNodes, databaseNodes))
 	keyspace := c.Flags().String("listen-keyspace", "",
 		"open an additional port on each node for clients of the keyspace `NAME`")
 	program := c.Flags().String("database", "",
 		"run `PROGRAM` for each node; it must be a database that embeds Cairn, such as bin/shardkv")
 	hotSpot := c.Flags().Bool("hot-spot", false,
 		"with --database, start with one shard, and run a load whose hot spot makes shards split and merge")
+	tour := c.Flags().Bool("tour", false, "with --database, take the cluster through growth and failures, and then end")
+	timeout := c.Flags().Duration("timeout", 3*time.Minute, "with --tour, fail if a step takes longer than `DURATION`")
 	shards := c.Flags().Int("shards", 0, "with NAME, spread the keys over `N` shards")
 	logs := c.Flags().Bool("log", false, "print the nodes' logs to stderr")
 	c.RunE = func(c *cobra.Command, args []string) error {
+		hasNodes := c.Flags().Changed("nodes")
+		if !hasNodes {
+			*nodes = 3
+			if *program != "" {
+				*nodes = databaseNodes
+			}
+		}
 		if *nodes < 1 || *nodes > maxNodes {
 			return cli.UsageErrorf("--nodes: invalid number %d (valid: 1 to %d)", *nodes, maxNodes)
 		}
 		if *hotSpot && *program == "" {
 			return cli.UsageErrorf("--hot-spot needs a database: add --database bin/shardkv")
+		}
+		if *tour && (*program == "" || *hotSpot || hasNodes) {
+			return cli.UsageErrorf("--tour needs --database bin/shardkv, and excludes --hot-spot and --nodes")
+		}
+		if c.Flags().Changed("timeout") && (!*tour || *timeout <= 0) {
+			return cli.UsageErrorf("--timeout needs --tour, and a positive duration")
+		}
+		if *program != "" && (*keyspace != "" || *logs) {
+			return cli.UsageErrorf("--database excludes --listen-keyspace and --log")
 		}
 		if len(args) > 0 && (*program != "" || *keyspace != "" || *nodes != agentNodes || *logs) {
 			return cli.UsageErrorf("NAME excludes --nodes, --database, --listen-keyspace and --log")
@@ -77,7 +98,15 @@ the demo prints what it cannot do then.`,
 			return runAgent(ctx, e.Out, args[0], *shards)
 		}
 		if *program != "" {
-			return runDatabase(ctx, e.Out, *program, *nodes, *hotSpot, run)
+			return runEmbedded(ctx, e.Out, *program, *nodes, run, func(ctx context.Context, d *embedded) error {
+				switch {
+				case *tour:
+					return d.runTour(ctx, e.Out, *timeout)
+				case *hotSpot:
+					return d.runHotSpot(ctx, e.Out)
+				}
+				return d.watch(ctx, e.Out)
+			})
 		}
 		logger := slog.New(slog.DiscardHandler)
 		if *logs {
@@ -85,54 +114,6 @@ the demo prints what it cannot do then.`,
 		}
 		return runCluster(ctx, e.Out, logger, *nodes, *keyspace)
 	}
-	c.AddCommand(newKill(e))
+	c.AddCommand(newAdd(e), newKill(e), newCut(e), newHeal(e))
 	return c
-}
-
-// runDatabase runs count processes of a program, which must accept the same flags as shardkv.
-func runDatabase(ctx context.Context, out io.Writer, program string, count int, hotSpot bool, cairn Runner) error {
-	d, err := newDatabase(program, count, cairn)
-	if err != nil {
-		return fmt.Errorf("demo: %w", err)
-	}
-	err = d.runProcesses(ctx, func(ctx context.Context) error {
-		if hotSpot {
-			return d.runHotSpot(ctx, out)
-		}
-		if err := d.createShards(ctx, &metapb.ShardGroup{Shards: shardCount}); err != nil {
-			return err
-		}
-		return d.printUsage(out)
-	})
-	return errors.Join(err, d.remove(out))
-}
-
-// runProcesses starts the processes, and calls setUp. It kills them when ctx ends, or when setUp or a process fails.
-func (d *database) runProcesses(ctx context.Context, setUp func(context.Context) error) error {
-	running, fail := context.WithCancelCause(ctx)
-	defer fail(nil)
-	var wg sync.WaitGroup
-	for i := range d.processes {
-		wg.Go(func() { fail(d.keepRunning(running, &d.processes[i])) })
-	}
-	if err := setUp(running); err != nil {
-		fail(err)
-	}
-	wg.Wait()
-	if ctx.Err() != nil {
-		return nil
-	}
-	return fmt.Errorf("demo: %w", context.Cause(running))
-}
-
-// remove deletes the files of processes that have ended.
-func (d *database) remove(out io.Writer) error {
-	err := os.RemoveAll(d.dir)
-	if len(runningProcesses()) == 0 { // otherwise the file belongs to a later demo
-		err = errors.Join(err, os.RemoveAll(processFile()))
-	}
-	if err == nil {
-		_, err = fmt.Fprintln(out, "\nstopped the processes, and deleted their data")
-	}
-	return err
 }

@@ -25,14 +25,6 @@ func TestDemoCommandPaths(t *testing.T) {
 	}
 }
 
-func TestDemoIgnoresReusedProcessID(t *testing.T) {
-	t.Setenv("TMPDIR", t.TempDir())
-	d := &database{dir: t.TempDir(), processes: []process{{Name: "demo1", Dir: "gone"}}}
-	if err := d.setPID(&d.processes[0], os.Getpid()); err != nil || len(runningProcesses()) != 0 {
-		t.Errorf("got processes %v, error %v; want none", runningProcesses(), err)
-	}
-}
-
 func TestUsageSaysHowToGetEtcdctl(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("PATH", dir)
