@@ -2,6 +2,7 @@
 # Runs the tour, and records its output as the animated picture docs/tour.svg. make demo SUITE=record calls it.
 #
 # The picture needs no scripts, so it plays on GitHub. Without animation, it shows the whole output.
+# Lines that are yet to come are faint, so that the picture is never empty.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export LC_NUMERIC=C # for the decimal points
@@ -47,7 +48,7 @@ END {
 	print "@media (prefers-reduced-motion:no-preference){"
 	for (i = 2; i <= lines; i++) {
 		if (text[i] == "") continue
-		printf "#l%d{animation:l%d %.1fs step-end infinite}@keyframes l%d{0%%{opacity:0}%.2f%%{opacity:1}}\n",
+		printf "#l%d{animation:l%d %.1fs step-end infinite}@keyframes l%d{0%%{opacity:.13}%.2f%%{opacity:1}}\n",
 			i, i, period, i, 100 * at[i] / period + 0.01
 	}
 	print "}</style>"
