@@ -162,7 +162,7 @@ func TestDemoPlay(t *testing.T) {
 	d.awaitLine("survives the loss of any zone")
 	d.cairn("demo add", "started demo7 in zone a")
 	d.awaitLine(`^ +\d+ s +\d+ +\d+ +[1-9]\d* +12 +12 +12 +12 `)
-	d.cairn("demo kill --busiest --for-good", "(?s)will not return.*all shards have a leader again")
+	d.cairn("demo kill --for-good", "(?s)will not return.*all shards have a leader again")
 	d.awaitLine(`dead.* (lack|lacks) a copy|dead.* repair`)
 	d.awaitLine(`dead.* survives the loss of any zone`)
 	d.cairn("demo cut a", `(?s)all shards have a leader again.*does not answer, so open the console`)

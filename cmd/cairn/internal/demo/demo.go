@@ -37,7 +37,7 @@ the demo prints what it cannot do then.`,
   cairn demo --nodes 5
   cairn demo postgres
   cairn demo valkey --shards 6
-  cairn demo --database bin/shardkv     # then run: cairn demo kill --busiest
+  cairn demo --database bin/shardkv     # then run: cairn demo kill --for-good
   cairn demo --database bin/shardkv --tour
   cairn demo --database bin/shardkv --hot-spot
   cairn demo --listen-keyspace shards   # then run: cairn keyspace create shards --sharded`,

@@ -46,8 +46,9 @@ func newKill(e cli.Env) *cobra.Command {
 		Long: `Kill a process of the database that cairn demo --database runs, as kill -9 does, and wait until all
 shards have a leader again. The demo restarts the process after ` + restartDelay.String() +
 			", unless you give --for-good. With cairn demo NAME, the process is a node.",
-		Example: `  cairn demo kill --busiest
-  cairn demo kill demo2 --for-good`,
+		Example: `  cairn demo kill
+  cairn demo kill --for-good
+  cairn demo kill demo2`,
 		Args: cobra.MaximumNArgs(1),
 		ValidArgsFunction: func(c *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
 			ctx, cancel := context.WithTimeout(c.Context(), cli.DirectoryTimeout)
@@ -57,11 +58,11 @@ shards have a leader again. The demo restarts the process after ` + restartDelay
 			return strings.Fields(names.String()), cobra.ShellCompDirectiveNoFileComp
 		},
 	}
-	busiest := c.Flags().Bool("busiest", false, "kill the process that leads the most shards")
+	busiest := c.Flags().Bool("busiest", false, "kill the process that leads the most shards, which is the default")
 	forGood := c.Flags().Bool("for-good", false, "never restart the process, so that Cairn has to rebuild its copies")
 	c.RunE = func(c *cobra.Command, args []string) error {
-		if *busiest == (len(args) == 1) {
-			return cli.UsageErrorf("give either a name or --busiest")
+		if *busiest && len(args) == 1 {
+			return cli.UsageErrorf("give a name or --busiest, but not both")
 		}
 		return send(c.Context(), request{Command: "kill", Node: strings.Join(args, ""), ForGood: *forGood}, e.Out)
 	}

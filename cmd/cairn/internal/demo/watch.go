@@ -23,11 +23,11 @@ Watch it in a browser, or in a second terminal:
   %[5]s status%[6]s
 
 Then make trouble, and see below how Cairn moves the copies:
-  %[5]s demo add                         # a new node takes over its share
-  %[5]s demo kill --busiest              # other nodes lead, until it restarts after %[7]s
-  %[5]s demo kill --busiest --for-good   # other nodes rebuild its copies
-  %[5]s demo cut c                       # the network loses the zone c
-  %[5]s demo heal                        # and gets it back
+  %[5]s demo add               # a new node takes over its share
+  %[5]s demo kill              # other nodes take over from the busiest, until it restarts after %[7]s
+  %[5]s demo kill --for-good   # other nodes rebuild its copies
+  %[5]s demo cut c             # the network loses the zone c
+  %[5]s demo heal              # and gets it back
 
 So that repairs start within seconds, the demo has set %[8]s.
 By default, Cairn waits 5 minutes for a node to return.

@@ -20,8 +20,11 @@ const (
 	verifyRate    = 200 // writes per second; two cores sustain that beside nine nodes
 	verifyWriters = 12
 	keysPerWriter = 200
-	// attemptTimeout ends a request that neither the database nor the router has ended.
-	attemptTimeout = 10 * time.Second
+	// requestTimeout is just above the time of a failover. A write that was on its way to a leader when that was cut
+	// off waits until its deadline, because the router must not repeat it.
+	requestTimeout = 2 * time.Second
+	// scanTimeout limits an attempt to read all keys, which takes a request for each shard.
+	scanTimeout = 10 * time.Second
 	// attemptPause keeps a request that fails at once from using a whole core.
 	attemptPause = 10 * time.Millisecond
 )
@@ -124,7 +127,7 @@ func (v *verifier) overwrite(ctx context.Context, key string) {
 	v.mu.Lock()
 	h := v.keys[key]
 	v.mu.Unlock()
-	v.repeat(ctx, func(ctx context.Context) error {
+	v.repeat(ctx, requestTimeout, func(ctx context.Context) error {
 		value, _, err := v.kv.Get(ctx, key)
 		if err == nil {
 			v.check(key, h, value)
@@ -132,7 +135,7 @@ func (v *verifier) overwrite(ctx context.Context, key string) {
 		return err
 	})
 	version := h.acknowledged
-	v.repeat(ctx, func(ctx context.Context) error {
+	v.repeat(ctx, requestTimeout, func(ctx context.Context) error {
 		version++
 		err := v.kv.Put(ctx, key, []byte(strconv.Itoa(version)))
 		if err != nil {
@@ -159,7 +162,7 @@ func (v *verifier) report(ctx context.Context) report {
 	v.writing.Unlock()
 
 	values := map[string][]byte{}
-	v.repeat(ctx, func(ctx context.Context) error {
+	v.repeat(ctx, scanTimeout, func(ctx context.Context) error {
 		clear(values)
 		for item, err := range v.kv.Scan(ctx, v.prefix+"/", v.prefix+"0") { // "0" follows "/"
 			if err != nil {
@@ -197,9 +200,9 @@ func (v *verifier) check(key string, h history, value []byte) {
 }
 
 // repeat sends a request until it succeeds or ctx ends, and counts its failures.
-func (v *verifier) repeat(ctx context.Context, request func(context.Context) error) {
+func (v *verifier) repeat(ctx context.Context, timeout time.Duration, request func(context.Context) error) {
 	for ctx.Err() == nil {
-		attempt, cancel := context.WithTimeout(ctx, attemptTimeout)
+		attempt, cancel := context.WithTimeout(ctx, timeout)
 		err := request(attempt)
 		cancel()
 		if err == nil {
