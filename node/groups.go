@@ -77,6 +77,7 @@ func (n *Node) newDrills(m *member) *drills.Service {
 		Secrets:    m.vault.Secrets,
 		Now:        m.store.Now,
 		UnixMicros: n.clock.UnixMicros,
+		Events:     m.events,
 	})
 }
 

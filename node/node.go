@@ -357,6 +357,11 @@ func (n *Node) Stop(ctx context.Context) error {
 	n.stopping.Store(true)
 	n.server.SetServing(false)
 	if m := n.member.Load(); m != nil {
+		m.events.Record(&clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_HEALTH,
+			Detail:  clusterpb.Detail_DETAIL_STOPPING,
+			Message: "is stopping",
+		})
 		m.placement.Stop()
 		m.ranges.Stop()
 		m.shards.HandOverAll(ctx)

@@ -3,6 +3,7 @@ package node
 import (
 	"fmt"
 	"sync"
+	"sync/atomic"
 
 	"google.golang.org/grpc/status"
 
@@ -34,12 +35,17 @@ func (o *eventObserver) OnReplicaChanged(c raftgroup.StateChange) {
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	e := clusterpb.Event{Kind: clusterpb.Kind_KIND_ELECTION, RangeId: uint64(c.Range)}
+	e := clusterpb.Event{
+		Kind:      clusterpb.Kind_KIND_ELECTION,
+		RangeId:   uint64(c.Range),
+		UserRange: base.KeyspaceID(c.Descriptor.GetKeyspaceId()) > base.KeyspaceDefault,
+	}
 	switch term, led := o.leading[c.Range]; {
 	case c.Role == raftgroup.Leader && c.Term != term:
 		o.leading[c.Range], e.Message = c.Term, fmt.Sprintf("became the leader in term %d", c.Term)
 		if c.Failover.Node != 0 {
 			e.Message, e.PeerNodeId = e.Message+": "+store.FailoverEvidence(c.Failover), uint64(c.Failover.Node)
+			e.Detail, e.DurationMicros = store.FailoverDetail(c.Failover), c.Failover.Silence.Microseconds()
 		}
 	case c.Role != raftgroup.Leader && led:
 		delete(o.leading, c.Range)
@@ -65,8 +71,13 @@ func (o *eventObserver) onPeer(node base.NodeID, down bool, what string) {
 	defer o.mu.Unlock()
 	if o.down[node] != down {
 		o.down[node] = down
+		detail := clusterpb.Detail_DETAIL_REACHABLE
+		if down {
+			detail = clusterpb.Detail_DETAIL_UNREACHABLE
+		}
 		o.events.Record(&clusterpb.Event{
 			Kind:       clusterpb.Kind_KIND_HEALTH,
+			Detail:     detail,
 			PeerNodeId: uint64(node),
 			Message:    node.String() + " " + what,
 		})
@@ -75,12 +86,21 @@ func (o *eventObserver) onPeer(node base.NodeID, down bool, what string) {
 
 // recordServing returns a function that records an event and then calls setServing.
 func (n *Node) recordServing(l *events.Log) func(bool) {
+	var hasServed atomic.Bool
 	return func(ok bool) {
-		message := "stopped serving clients"
+		detail, message := clusterpb.Detail_DETAIL_FENCED, "stopped serving clients"
 		if ok {
 			message = fmt.Sprintf("serves clients (version %s, incarnation %d)", n.cfg.Version, n.disk.Incarnation())
+			switch servedBefore := hasServed.Swap(true); {
+			case servedBefore:
+				detail = clusterpb.Detail_DETAIL_RESUMED
+			case n.disk.Incarnation() == 1:
+				detail = clusterpb.Detail_DETAIL_JOINED
+			default:
+				detail = clusterpb.Detail_DETAIL_RESTARTED
+			}
 		}
-		l.Record(&clusterpb.Event{Kind: clusterpb.Kind_KIND_HEALTH, Message: message})
+		l.Record(&clusterpb.Event{Kind: clusterpb.Kind_KIND_HEALTH, Detail: detail, Message: message})
 		n.setServing(ok)
 	}
 }

@@ -325,7 +325,7 @@ func (a attacker) readHTTP() {
 // readDiagnostics searches what an admin may pass on to a viewer, and what other accounts on a machine may see.
 func (a attacker) readDiagnostics() {
 	a.wantNoSecret("the export", a.Cairn("export"), "${secret:shop}")
-	a.wantNoSecret("the events", a.Cairn("events", "--limit", "5000", "-o", "json"), "SetSecret")
+	a.wantNoSecret("the events", a.Cairn("events", "--all", "--limit", "5000", "-o", "json"), "SetSecret")
 	a.Cairn("debug", "bundle", a.target.Path("bundle.zip"))
 	bundle, err := zip.OpenReader(a.target.Path("bundle.zip"))
 	a.Must(err)

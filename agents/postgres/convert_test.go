@@ -36,7 +36,7 @@ func TestConvertToWitnessAndBack(t *testing.T) {
 		first.start()
 		c.Cairn("policy", "set", "--keyspace", "pg", "replicas=3", "witnesses=0",
 			"constraints=default", "witness_constraints=default")
-		c.AwaitOutput("events --shard pg/0", "converted back")
+		c.AwaitOutput("events --all --shard pg/0", "converted back")
 		c.healthy()
 	})
 	second.awaitValue("select left(current_setting('synchronous_standby_names'), 5)", "ANY 1")

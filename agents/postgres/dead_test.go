@@ -62,7 +62,7 @@ func TestDeadDatabaseOnLiveNodeIsReplaced(t *testing.T) {
 	c.AwaitReplacement(before)
 	spare.awaitValue("select v from t", "kept")
 	spare.wantLog("cloning the leader", 1)
-	if n := strings.Count(c.Cairn("events", "--shard", "pg/0"), rig.BrokenProgram); n > 5 {
+	if n := strings.Count(c.Cairn("events", "--all", "--shard", "pg/0"), rig.BrokenProgram); n > 5 {
 		t.Errorf("got %d events about one dead server, want no event for each attempt to start it", n)
 	}
 	c.machines = append(c.others(dead), spare)

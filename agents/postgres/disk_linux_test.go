@@ -173,7 +173,7 @@ func TestHungDiskIsOutwaitedUnlessTransferIsForced(t *testing.T) {
 	c.Cairn("shard", "transfer", "pg/0", "--to", "db2", "--force")
 	t.Logf("the forced transfer took %.1f s", time.Since(start).Seconds())
 	c.machines[1].exec("insert into t values ('b')")
-	c.AwaitOutput("events", "a forced transfer")
+	c.AwaitOutput("events --all", "a forced transfer")
 	resume()
 	c.awaitRows("a,b")
 }

@@ -360,7 +360,7 @@ func TestHungPrimaryIsReplaced(t *testing.T) {
 	old := c.primary()
 	old.signalPostmaster(syscall.SIGSTOP)
 	old.SignalMatching("postgres: ", syscall.SIGSTOP)
-	c.AwaitOutput("events", "the primary does not answer")
+	c.AwaitOutput("events --all", "the primary does not answer")
 	c.healthy().exec("insert into t values ('new')")
 	c.awaitRows("new")
 }

@@ -100,7 +100,7 @@ func TestForcedTransferNeedsNoStream(t *testing.T) {
 	next := c.others(old)[0]
 	next.loseStream()
 	t.Log(c.Try("shard", "transfer", "pg/0", "--to", next.Name, "--force")) // the other standby may have more WAL
-	c.AwaitOutput("events", "a forced transfer")
+	c.AwaitOutput("events --all", "a forced transfer")
 	c.successor(old).awaitValue("select v from t", "a")
 }
 
@@ -114,8 +114,8 @@ func TestForcedTransferKeepsAsynchronousPrimary(t *testing.T) {
 	transfer := exec.CommandContext(t.Context(), old.Program,
 		"shard", "transfer", "pg/0", "--to", next.Name, "--force", "--host", old.Host())
 	go func() { _ = transfer.Run() }() // it would keep trying until its timeout
-	c.AwaitOutput("events", "cannot hand over")
-	if events := c.Cairn("events"); rig.Contains(events, "a forced transfer") == nil {
+	c.AwaitOutput("events --all", "cannot hand over")
+	if events := c.Cairn("events", "--all"); rig.Contains(events, "a forced transfer") == nil {
 		t.Fatalf("the transfer has started a failover:\n%s", events)
 	}
 	old.wantPrimary(postmaster, "a forced transfer")

@@ -195,7 +195,7 @@ func TestServerThatClientsCannotUseIsReplaced(t *testing.T) {
 	c := startCluster(t, impatient)
 	first := c.primary()
 	first.signalPostmaster(syscall.SIGSTOP)
-	c.AwaitOutput("events", "it accepts no connections")
+	c.AwaitOutput("events --all", "it accepts no connections")
 
 	second := c.healthy()
 	standby := c.others(second)[0]
@@ -240,7 +240,7 @@ func TestServerThatClientsCannotUseIsReplaced(t *testing.T) {
 		}
 		return err
 	})
-	c.AwaitOutput("events", "cannot write its WAL")
+	c.AwaitOutput("events --all", "cannot write its WAL")
 	<-done
 	c.primary().exec("insert into t values ('new')")
 }

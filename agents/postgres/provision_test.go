@@ -86,7 +86,7 @@ func TestRefusedRestoreIsRefusedAgain(t *testing.T) {
 	c.wantExists(true)
 	m.exec("create table t (v text)", "insert into t values ('kept')")
 	c.Must(c.provisionOne(restore))
-	if events := c.Cairn("events"); strings.Contains(events, "restore") {
+	if events := c.Cairn("events", "--all"); strings.Contains(events, "restore") {
 		t.Errorf("a database in use was restored:\n%s", events)
 	}
 }

@@ -209,7 +209,7 @@ func (c *upgradingCluster) verify() {
 	last, counts := c.timeline(), c.countMessages()
 	if counts[logSwitchover] != last-c.firstTimeline || counts[logClone]+counts[logRewind] > 0 {
 		c.Errorf("got %d new timelines and the messages %v, want one switchover for each, and no clone or rewind\n%s",
-			last-c.firstTimeline, counts, c.Cairn("events", "--shard", "pg/0"))
+			last-c.firstTimeline, counts, c.Cairn("events", "--all", "--shard", "pg/0"))
 	}
 	endedOn := map[int]int{} // by client: the timeline of its last failed session
 	for _, f := range c.failures {

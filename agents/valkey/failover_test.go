@@ -56,8 +56,8 @@ func TestSilentPrimaryGetsDefaultWaitOfCluster(t *testing.T) {
 	resume := old.Suspend(rig.All)
 	c.awaitPrimary(old)
 	resume()
-	c.AwaitOutput("events --shard valkey/0", "failover_after is ")
-	c.Must(rig.Contains(c.Cairn("events", "--shard", "valkey/0"), "failover_after is 1.5s"))
+	c.AwaitOutput("events --all --shard valkey/0", "failover_after is ")
+	c.Must(rig.Contains(c.Cairn("events", "--all", "--shard", "valkey/0"), "failover_after is 1.5s"))
 }
 
 //test:ci

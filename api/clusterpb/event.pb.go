@@ -9,6 +9,7 @@
 package clusterpb
 
 import (
+	metapb "github.com/cairndb/cairn/api/metapb"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -135,6 +136,205 @@ func (Kind) EnumDescriptor() ([]byte, []int) {
 	return file_api_clusterpb_event_proto_rawDescGZIP(), []int{0}
 }
 
+// Detail says what has happened, more exactly than the kind.
+type Detail int32
+
+const (
+	Detail_DETAIL_UNSPECIFIED Detail = 0
+	// Of KIND_HEALTH, about the peer:
+	Detail_DETAIL_UNREACHABLE Detail = 1 // the connection to it broke
+	Detail_DETAIL_REACHABLE   Detail = 2
+	Detail_DETAIL_SUSPECT     Detail = 3 // the cluster has declared it suspect or failed
+	Detail_DETAIL_CLEARED     Detail = 4 // the cluster has declared it active again
+	// Of KIND_HEALTH, about the node itself:
+	Detail_DETAIL_JOINED    Detail = 5 // it serves for the first time
+	Detail_DETAIL_RESTARTED Detail = 6 // it serves for the first time since a restart
+	Detail_DETAIL_FENCED    Detail = 7 // it has stopped serving, but keeps running
+	Detail_DETAIL_RESUMED   Detail = 8 // it serves again after that
+	Detail_DETAIL_STOPPING  Detail = 9 // it was asked to stop, and starts to hand its leaders over
+	// Of KIND_LEADER_CHANGED and KIND_ELECTION. The peer is the previous leader.
+	Detail_DETAIL_FIRST_LEADER  Detail = 20
+	Detail_DETAIL_AFTER_RESHARD Detail = 21 // first leader of a shard that a split or merge has created
+	Detail_DETAIL_AFTER_REPLACE Detail = 22 // first leader after a restore or an upgrade
+	Detail_DETAIL_HANDED_OVER   Detail = 23
+	Detail_DETAIL_PEER_SILENT   Detail = 24 // a failover. The duration is the time from the start of the peer's silence to this event
+	Detail_DETAIL_PEER_DOWN     Detail = 25 // likewise, but the peer's process is known to have ended
+	Detail_DETAIL_FAILED_OVER   Detail = 26 // any other failover
+	Detail_DETAIL_ELECTED       Detail = 27 // the database has elected the leader, for a reason that Cairn does not know
+	// Of KIND_PLACEMENT and KIND_BACKUP. The duration of an end is the time since the beginning.
+	Detail_DETAIL_BEGUN     Detail = 40
+	Detail_DETAIL_DONE      Detail = 41 // also of KIND_ROLLOUT: the node has applied a target
+	Detail_DETAIL_FAILED    Detail = 42 // also of KIND_ROLLOUT: the node has refused a target
+	Detail_DETAIL_BLOCKED   Detail = 43
+	Detail_DETAIL_UNBLOCKED Detail = 44
+	// Of KIND_OPERATION:
+	Detail_DETAIL_CREATED      Detail = 60 // a group or keyspace. The duration is that of the request
+	Detail_DETAIL_TRANSFERRED  Detail = 61 // an operator has moved the leader from the node to the peer, which took the duration
+	Detail_DETAIL_DRILL_PASSED Detail = 62 // a part of a drill has ended. The duration is the time since the drill began
+	Detail_DETAIL_DRILL_FAILED Detail = 63
+	// Of KIND_REFUSED:
+	Detail_DETAIL_COPY_STOPPED Detail = 70 // the node has stopped its copy, because the database has failed or does not answer
+	// Of KIND_ROLLOUT:
+	Detail_DETAIL_RESTARTING Detail = 80
+)
+
+// Enum value maps for Detail.
+var (
+	Detail_name = map[int32]string{
+		0:  "DETAIL_UNSPECIFIED",
+		1:  "DETAIL_UNREACHABLE",
+		2:  "DETAIL_REACHABLE",
+		3:  "DETAIL_SUSPECT",
+		4:  "DETAIL_CLEARED",
+		5:  "DETAIL_JOINED",
+		6:  "DETAIL_RESTARTED",
+		7:  "DETAIL_FENCED",
+		8:  "DETAIL_RESUMED",
+		9:  "DETAIL_STOPPING",
+		20: "DETAIL_FIRST_LEADER",
+		21: "DETAIL_AFTER_RESHARD",
+		22: "DETAIL_AFTER_REPLACE",
+		23: "DETAIL_HANDED_OVER",
+		24: "DETAIL_PEER_SILENT",
+		25: "DETAIL_PEER_DOWN",
+		26: "DETAIL_FAILED_OVER",
+		27: "DETAIL_ELECTED",
+		40: "DETAIL_BEGUN",
+		41: "DETAIL_DONE",
+		42: "DETAIL_FAILED",
+		43: "DETAIL_BLOCKED",
+		44: "DETAIL_UNBLOCKED",
+		60: "DETAIL_CREATED",
+		61: "DETAIL_TRANSFERRED",
+		62: "DETAIL_DRILL_PASSED",
+		63: "DETAIL_DRILL_FAILED",
+		70: "DETAIL_COPY_STOPPED",
+		80: "DETAIL_RESTARTING",
+	}
+	Detail_value = map[string]int32{
+		"DETAIL_UNSPECIFIED":   0,
+		"DETAIL_UNREACHABLE":   1,
+		"DETAIL_REACHABLE":     2,
+		"DETAIL_SUSPECT":       3,
+		"DETAIL_CLEARED":       4,
+		"DETAIL_JOINED":        5,
+		"DETAIL_RESTARTED":     6,
+		"DETAIL_FENCED":        7,
+		"DETAIL_RESUMED":       8,
+		"DETAIL_STOPPING":      9,
+		"DETAIL_FIRST_LEADER":  20,
+		"DETAIL_AFTER_RESHARD": 21,
+		"DETAIL_AFTER_REPLACE": 22,
+		"DETAIL_HANDED_OVER":   23,
+		"DETAIL_PEER_SILENT":   24,
+		"DETAIL_PEER_DOWN":     25,
+		"DETAIL_FAILED_OVER":   26,
+		"DETAIL_ELECTED":       27,
+		"DETAIL_BEGUN":         40,
+		"DETAIL_DONE":          41,
+		"DETAIL_FAILED":        42,
+		"DETAIL_BLOCKED":       43,
+		"DETAIL_UNBLOCKED":     44,
+		"DETAIL_CREATED":       60,
+		"DETAIL_TRANSFERRED":   61,
+		"DETAIL_DRILL_PASSED":  62,
+		"DETAIL_DRILL_FAILED":  63,
+		"DETAIL_COPY_STOPPED":  70,
+		"DETAIL_RESTARTING":    80,
+	}
+)
+
+func (x Detail) Enum() *Detail {
+	p := new(Detail)
+	*p = x
+	return p
+}
+
+func (x Detail) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Detail) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_clusterpb_event_proto_enumTypes[1].Descriptor()
+}
+
+func (Detail) Type() protoreflect.EnumType {
+	return &file_api_clusterpb_event_proto_enumTypes[1]
+}
+
+func (x Detail) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Detail.Descriptor instead.
+func (Detail) EnumDescriptor() ([]byte, []int) {
+	return file_api_clusterpb_event_proto_rawDescGZIP(), []int{1}
+}
+
+type Move_Purpose int32
+
+const (
+	Move_PURPOSE_UNSPECIFIED Move_Purpose = 0
+	Move_PURPOSE_REPAIR      Move_Purpose = 1 // replace lost replicas
+	Move_PURPOSE_REQUESTED   Move_Purpose = 2 // by an operation
+	Move_PURPOSE_DRAIN       Move_Purpose = 3 // empty a node that is draining, leaving or slow
+	Move_PURPOSE_POLICY      Move_Purpose = 4 // meet the policy: the number of replicas, constraints and diversity
+	Move_PURPOSE_BALANCE     Move_Purpose = 5 // balance replicas
+	Move_PURPOSE_LEADERS     Move_Purpose = 6 // balance leaders
+	Move_PURPOSE_CLEANUP     Move_Purpose = 7 // complete or undo an earlier change that was interrupted
+)
+
+// Enum value maps for Move_Purpose.
+var (
+	Move_Purpose_name = map[int32]string{
+		0: "PURPOSE_UNSPECIFIED",
+		1: "PURPOSE_REPAIR",
+		2: "PURPOSE_REQUESTED",
+		3: "PURPOSE_DRAIN",
+		4: "PURPOSE_POLICY",
+		5: "PURPOSE_BALANCE",
+		6: "PURPOSE_LEADERS",
+		7: "PURPOSE_CLEANUP",
+	}
+	Move_Purpose_value = map[string]int32{
+		"PURPOSE_UNSPECIFIED": 0,
+		"PURPOSE_REPAIR":      1,
+		"PURPOSE_REQUESTED":   2,
+		"PURPOSE_DRAIN":       3,
+		"PURPOSE_POLICY":      4,
+		"PURPOSE_BALANCE":     5,
+		"PURPOSE_LEADERS":     6,
+		"PURPOSE_CLEANUP":     7,
+	}
+)
+
+func (x Move_Purpose) Enum() *Move_Purpose {
+	p := new(Move_Purpose)
+	*p = x
+	return p
+}
+
+func (x Move_Purpose) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Move_Purpose) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_clusterpb_event_proto_enumTypes[2].Descriptor()
+}
+
+func (Move_Purpose) Type() protoreflect.EnumType {
+	return &file_api_clusterpb_event_proto_enumTypes[2]
+}
+
+func (x Move_Purpose) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Move_Purpose.Descriptor instead.
+func (Move_Purpose) EnumDescriptor() ([]byte, []int) {
+	return file_api_clusterpb_event_proto_rawDescGZIP(), []int{1, 0}
+}
+
 // Event is something that happened on a node and that an operator may ask about later. It never contains values or secrets.
 type Event struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -150,6 +350,13 @@ type Event struct {
 	RangeId       uint64                 `protobuf:"varint,10,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`                          // 0: not about a single range
 	RelatedShards []uint32               `protobuf:"varint,11,rep,packed,name=related_shards,json=relatedShards,proto3" json:"related_shards,omitempty"` // the other sources and results of a split or merge; a filter by shard matches them too
 	OperationId   uint64                 `protobuf:"varint,12,opt,name=operation_id,json=operationId,proto3" json:"operation_id,omitempty"`              // 0: not about an operation
+	// The following fields let a reader group events by their cause, without parsing the message.
+	Detail         Detail            `protobuf:"varint,13,opt,name=detail,proto3,enum=cairn.event.v1.Detail" json:"detail,omitempty"`
+	DurationMicros int64             `protobuf:"varint,14,opt,name=duration_micros,json=durationMicros,proto3" json:"duration_micros,omitempty"` // measured by the node; the detail says of what. 0: not measured
+	Move           *Move             `protobuf:"bytes,15,opt,name=move,proto3" json:"move,omitempty"`                                            // of KIND_PLACEMENT
+	Operation      *OperationSummary `protobuf:"bytes,16,opt,name=operation,proto3" json:"operation,omitempty"`                                  // the operation after this event
+	UserRange      bool              `protobuf:"varint,17,opt,name=user_range,json=userRange,proto3" json:"user_range,omitempty"`                // range_id is a shard, or belongs to a keyspace that a user has created
+	ShardCount     uint32            `protobuf:"varint,18,opt,name=shard_count,json=shardCount,proto3" json:"shard_count,omitempty"`             // of DETAIL_CREATED
 	// Of the audit kinds:
 	Caller        string `protobuf:"bytes,20,opt,name=caller,proto3" json:"caller,omitempty"`                                    // such as "user alice"
 	CallerAddress string `protobuf:"bytes,21,opt,name=caller_address,json=callerAddress,proto3" json:"caller_address,omitempty"` // empty: on the node's machine
@@ -271,6 +478,48 @@ func (x *Event) GetOperationId() uint64 {
 	return 0
 }
 
+func (x *Event) GetDetail() Detail {
+	if x != nil {
+		return x.Detail
+	}
+	return Detail_DETAIL_UNSPECIFIED
+}
+
+func (x *Event) GetDurationMicros() int64 {
+	if x != nil {
+		return x.DurationMicros
+	}
+	return 0
+}
+
+func (x *Event) GetMove() *Move {
+	if x != nil {
+		return x.Move
+	}
+	return nil
+}
+
+func (x *Event) GetOperation() *OperationSummary {
+	if x != nil {
+		return x.Operation
+	}
+	return nil
+}
+
+func (x *Event) GetUserRange() bool {
+	if x != nil {
+		return x.UserRange
+	}
+	return false
+}
+
+func (x *Event) GetShardCount() uint32 {
+	if x != nil {
+		return x.ShardCount
+	}
+	return 0
+}
+
 func (x *Event) GetCaller() string {
 	if x != nil {
 		return x.Caller
@@ -285,6 +534,200 @@ func (x *Event) GetCallerAddress() string {
 	return ""
 }
 
+// Move is a change of a range's replicas or leader, as a scheduler has decided it.
+type Move struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Purpose       Move_Purpose           `protobuf:"varint,1,opt,name=purpose,proto3,enum=cairn.event.v1.Move_Purpose" json:"purpose,omitempty"`
+	IndexRangeId  uint64                 `protobuf:"varint,2,opt,name=index_range_id,json=indexRangeId,proto3" json:"index_range_id,omitempty"` // the range whose leader runs the scheduler
+	FromNodeId    uint64                 `protobuf:"varint,3,opt,name=from_node_id,json=fromNodeId,proto3" json:"from_node_id,omitempty"`       // loses its replica or, if the replicas stay, the leadership; 0: none, or unknown
+	ToNodeId      uint64                 `protobuf:"varint,4,opt,name=to_node_id,json=toNodeId,proto3" json:"to_node_id,omitempty"`             // gains a replica or, if the replicas stay, the leadership; 0: none
+	Added         uint32                 `protobuf:"varint,5,opt,name=added,proto3" json:"added,omitempty"`                                     // number of new replicas
+	Removed       uint32                 `protobuf:"varint,6,opt,name=removed,proto3" json:"removed,omitempty"`
+	SoleScheduler bool                   `protobuf:"varint,7,opt,name=sole_scheduler,json=soleScheduler,proto3" json:"sole_scheduler,omitempty"` // the index range covers all ranges of users, so no other scheduler decides about them
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Move) Reset() {
+	*x = Move{}
+	mi := &file_api_clusterpb_event_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Move) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Move) ProtoMessage() {}
+
+func (x *Move) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_event_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Move.ProtoReflect.Descriptor instead.
+func (*Move) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_event_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Move) GetPurpose() Move_Purpose {
+	if x != nil {
+		return x.Purpose
+	}
+	return Move_PURPOSE_UNSPECIFIED
+}
+
+func (x *Move) GetIndexRangeId() uint64 {
+	if x != nil {
+		return x.IndexRangeId
+	}
+	return 0
+}
+
+func (x *Move) GetFromNodeId() uint64 {
+	if x != nil {
+		return x.FromNodeId
+	}
+	return 0
+}
+
+func (x *Move) GetToNodeId() uint64 {
+	if x != nil {
+		return x.ToNodeId
+	}
+	return 0
+}
+
+func (x *Move) GetAdded() uint32 {
+	if x != nil {
+		return x.Added
+	}
+	return 0
+}
+
+func (x *Move) GetRemoved() uint32 {
+	if x != nil {
+		return x.Removed
+	}
+	return 0
+}
+
+func (x *Move) GetSoleScheduler() bool {
+	if x != nil {
+		return x.SoleScheduler
+	}
+	return false
+}
+
+// OperationSummary is the part of an operation that explains its events.
+type OperationSummary struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Title         string                 `protobuf:"bytes,1,opt,name=title,proto3" json:"title,omitempty"` // such as "drain n3"
+	Kind          metapb.OperationKind   `protobuf:"varint,2,opt,name=kind,proto3,enum=cairn.meta.v1.OperationKind" json:"kind,omitempty"`
+	State         metapb.OperationState  `protobuf:"varint,3,opt,name=state,proto3,enum=cairn.meta.v1.OperationState" json:"state,omitempty"`
+	Generation    uint64                 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`
+	Nodes         []uint64               `protobuf:"varint,5,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
+	Note          string                 `protobuf:"bytes,6,opt,name=note,proto3" json:"note,omitempty"` // the outcome or, before the end, the reason for a rollback or a pause
+	Reverting     bool                   `protobuf:"varint,7,opt,name=reverting,proto3" json:"reverting,omitempty"`
+	ElapsedMicros int64                  `protobuf:"varint,8,opt,name=elapsed_micros,json=elapsedMicros,proto3" json:"elapsed_micros,omitempty"` // from the creation of the operation to its last change
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OperationSummary) Reset() {
+	*x = OperationSummary{}
+	mi := &file_api_clusterpb_event_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OperationSummary) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OperationSummary) ProtoMessage() {}
+
+func (x *OperationSummary) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_event_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OperationSummary.ProtoReflect.Descriptor instead.
+func (*OperationSummary) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_event_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *OperationSummary) GetTitle() string {
+	if x != nil {
+		return x.Title
+	}
+	return ""
+}
+
+func (x *OperationSummary) GetKind() metapb.OperationKind {
+	if x != nil {
+		return x.Kind
+	}
+	return metapb.OperationKind(0)
+}
+
+func (x *OperationSummary) GetState() metapb.OperationState {
+	if x != nil {
+		return x.State
+	}
+	return metapb.OperationState(0)
+}
+
+func (x *OperationSummary) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *OperationSummary) GetNodes() []uint64 {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+func (x *OperationSummary) GetNote() string {
+	if x != nil {
+		return x.Note
+	}
+	return ""
+}
+
+func (x *OperationSummary) GetReverting() bool {
+	if x != nil {
+		return x.Reverting
+	}
+	return false
+}
+
+func (x *OperationSummary) GetElapsedMicros() int64 {
+	if x != nil {
+		return x.ElapsedMicros
+	}
+	return 0
+}
+
 // Filter selects the events that match all fields that are set.
 type Filter struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -294,13 +737,14 @@ type Filter struct {
 	Kinds           []Kind                 `protobuf:"varint,4,rep,packed,name=kinds,proto3,enum=cairn.event.v1.Kind" json:"kinds,omitempty"`
 	SinceUnixMicros int64                  `protobuf:"varint,5,opt,name=since_unix_micros,json=sinceUnixMicros,proto3" json:"since_unix_micros,omitempty"`
 	RangeId         uint64                 `protobuf:"varint,6,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	UntilUnixMicros int64                  `protobuf:"varint,7,opt,name=until_unix_micros,json=untilUnixMicros,proto3" json:"until_unix_micros,omitempty"` // inclusive; 0: no limit
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Filter) Reset() {
 	*x = Filter{}
-	mi := &file_api_clusterpb_event_proto_msgTypes[1]
+	mi := &file_api_clusterpb_event_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -312,7 +756,7 @@ func (x *Filter) String() string {
 func (*Filter) ProtoMessage() {}
 
 func (x *Filter) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_event_proto_msgTypes[1]
+	mi := &file_api_clusterpb_event_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -325,7 +769,7 @@ func (x *Filter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Filter.ProtoReflect.Descriptor instead.
 func (*Filter) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_event_proto_rawDescGZIP(), []int{1}
+	return file_api_clusterpb_event_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Filter) GetGroup() string {
@@ -370,11 +814,18 @@ func (x *Filter) GetRangeId() uint64 {
 	return 0
 }
 
+func (x *Filter) GetUntilUnixMicros() int64 {
+	if x != nil {
+		return x.UntilUnixMicros
+	}
+	return 0
+}
+
 var File_api_clusterpb_event_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_event_proto_rawDesc = "" +
 	"\n" +
-	"\x19api/clusterpb/event.proto\x12\x0ecairn.event.v1\"\xae\x03\n" +
+	"\x19api/clusterpb/event.proto\x12\x0ecairn.event.v1\x1a\x15api/metapb/meta.proto\"\xb1\x05\n" +
 	"\x05Event\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x1f\n" +
@@ -390,17 +841,56 @@ const file_api_clusterpb_event_proto_rawDesc = "" +
 	"\brange_id\x18\n" +
 	" \x01(\x04R\arangeId\x12%\n" +
 	"\x0erelated_shards\x18\v \x03(\rR\rrelatedShards\x12!\n" +
-	"\foperation_id\x18\f \x01(\x04R\voperationId\x12\x16\n" +
+	"\foperation_id\x18\f \x01(\x04R\voperationId\x12.\n" +
+	"\x06detail\x18\r \x01(\x0e2\x16.cairn.event.v1.DetailR\x06detail\x12'\n" +
+	"\x0fduration_micros\x18\x0e \x01(\x03R\x0edurationMicros\x12(\n" +
+	"\x04move\x18\x0f \x01(\v2\x14.cairn.event.v1.MoveR\x04move\x12>\n" +
+	"\toperation\x18\x10 \x01(\v2 .cairn.event.v1.OperationSummaryR\toperation\x12\x1d\n" +
+	"\n" +
+	"user_range\x18\x11 \x01(\bR\tuserRange\x12\x1f\n" +
+	"\vshard_count\x18\x12 \x01(\rR\n" +
+	"shardCount\x12\x16\n" +
 	"\x06caller\x18\x14 \x01(\tR\x06caller\x12%\n" +
 	"\x0ecaller_address\x18\x15 \x01(\tR\rcallerAddressB\b\n" +
-	"\x06_shard\"\xcf\x01\n" +
+	"\x06_shard\"\xb1\x03\n" +
+	"\x04Move\x126\n" +
+	"\apurpose\x18\x01 \x01(\x0e2\x1c.cairn.event.v1.Move.PurposeR\apurpose\x12$\n" +
+	"\x0eindex_range_id\x18\x02 \x01(\x04R\findexRangeId\x12 \n" +
+	"\ffrom_node_id\x18\x03 \x01(\x04R\n" +
+	"fromNodeId\x12\x1c\n" +
+	"\n" +
+	"to_node_id\x18\x04 \x01(\x04R\btoNodeId\x12\x14\n" +
+	"\x05added\x18\x05 \x01(\rR\x05added\x12\x18\n" +
+	"\aremoved\x18\x06 \x01(\rR\aremoved\x12%\n" +
+	"\x0esole_scheduler\x18\a \x01(\bR\rsoleScheduler\"\xb3\x01\n" +
+	"\aPurpose\x12\x17\n" +
+	"\x13PURPOSE_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0ePURPOSE_REPAIR\x10\x01\x12\x15\n" +
+	"\x11PURPOSE_REQUESTED\x10\x02\x12\x11\n" +
+	"\rPURPOSE_DRAIN\x10\x03\x12\x12\n" +
+	"\x0ePURPOSE_POLICY\x10\x04\x12\x13\n" +
+	"\x0fPURPOSE_BALANCE\x10\x05\x12\x13\n" +
+	"\x0fPURPOSE_LEADERS\x10\x06\x12\x13\n" +
+	"\x0fPURPOSE_CLEANUP\x10\a\"\x9e\x02\n" +
+	"\x10OperationSummary\x12\x14\n" +
+	"\x05title\x18\x01 \x01(\tR\x05title\x120\n" +
+	"\x04kind\x18\x02 \x01(\x0e2\x1c.cairn.meta.v1.OperationKindR\x04kind\x123\n" +
+	"\x05state\x18\x03 \x01(\x0e2\x1d.cairn.meta.v1.OperationStateR\x05state\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x04 \x01(\x04R\n" +
+	"generation\x12\x14\n" +
+	"\x05nodes\x18\x05 \x03(\x04R\x05nodes\x12\x12\n" +
+	"\x04note\x18\x06 \x01(\tR\x04note\x12\x1c\n" +
+	"\treverting\x18\a \x01(\bR\treverting\x12%\n" +
+	"\x0eelapsed_micros\x18\b \x01(\x03R\relapsedMicros\"\xfb\x01\n" +
 	"\x06Filter\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\x05shard\x18\x02 \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x17\n" +
 	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12*\n" +
 	"\x05kinds\x18\x04 \x03(\x0e2\x14.cairn.event.v1.KindR\x05kinds\x12*\n" +
 	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicros\x12\x19\n" +
-	"\brange_id\x18\x06 \x01(\x04R\arangeIdB\b\n" +
+	"\brange_id\x18\x06 \x01(\x04R\arangeId\x12*\n" +
+	"\x11until_unix_micros\x18\a \x01(\x03R\x0funtilUnixMicrosB\b\n" +
 	"\x06_shard*\x84\x04\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -427,7 +917,37 @@ const file_api_clusterpb_event_proto_rawDesc = "" +
 	"\rKIND_ELECTION\x10)\x12\x0f\n" +
 	"\vKIND_HEALTH\x10*\x12\x12\n" +
 	"\x0eKIND_OPERATION\x10+\x12\x15\n" +
-	"\x11KIND_SLOW_REQUEST\x10,B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
+	"\x11KIND_SLOW_REQUEST\x10,*\x88\x05\n" +
+	"\x06Detail\x12\x16\n" +
+	"\x12DETAIL_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12DETAIL_UNREACHABLE\x10\x01\x12\x14\n" +
+	"\x10DETAIL_REACHABLE\x10\x02\x12\x12\n" +
+	"\x0eDETAIL_SUSPECT\x10\x03\x12\x12\n" +
+	"\x0eDETAIL_CLEARED\x10\x04\x12\x11\n" +
+	"\rDETAIL_JOINED\x10\x05\x12\x14\n" +
+	"\x10DETAIL_RESTARTED\x10\x06\x12\x11\n" +
+	"\rDETAIL_FENCED\x10\a\x12\x12\n" +
+	"\x0eDETAIL_RESUMED\x10\b\x12\x13\n" +
+	"\x0fDETAIL_STOPPING\x10\t\x12\x17\n" +
+	"\x13DETAIL_FIRST_LEADER\x10\x14\x12\x18\n" +
+	"\x14DETAIL_AFTER_RESHARD\x10\x15\x12\x18\n" +
+	"\x14DETAIL_AFTER_REPLACE\x10\x16\x12\x16\n" +
+	"\x12DETAIL_HANDED_OVER\x10\x17\x12\x16\n" +
+	"\x12DETAIL_PEER_SILENT\x10\x18\x12\x14\n" +
+	"\x10DETAIL_PEER_DOWN\x10\x19\x12\x16\n" +
+	"\x12DETAIL_FAILED_OVER\x10\x1a\x12\x12\n" +
+	"\x0eDETAIL_ELECTED\x10\x1b\x12\x10\n" +
+	"\fDETAIL_BEGUN\x10(\x12\x0f\n" +
+	"\vDETAIL_DONE\x10)\x12\x11\n" +
+	"\rDETAIL_FAILED\x10*\x12\x12\n" +
+	"\x0eDETAIL_BLOCKED\x10+\x12\x14\n" +
+	"\x10DETAIL_UNBLOCKED\x10,\x12\x12\n" +
+	"\x0eDETAIL_CREATED\x10<\x12\x16\n" +
+	"\x12DETAIL_TRANSFERRED\x10=\x12\x17\n" +
+	"\x13DETAIL_DRILL_PASSED\x10>\x12\x17\n" +
+	"\x13DETAIL_DRILL_FAILED\x10?\x12\x17\n" +
+	"\x13DETAIL_COPY_STOPPED\x10F\x12\x15\n" +
+	"\x11DETAIL_RESTARTING\x10PB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
 
 var (
 	file_api_clusterpb_event_proto_rawDescOnce sync.Once
@@ -441,21 +961,33 @@ func file_api_clusterpb_event_proto_rawDescGZIP() []byte {
 	return file_api_clusterpb_event_proto_rawDescData
 }
 
-var file_api_clusterpb_event_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_clusterpb_event_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
+var file_api_clusterpb_event_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_api_clusterpb_event_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_api_clusterpb_event_proto_goTypes = []any{
-	(Kind)(0),      // 0: cairn.event.v1.Kind
-	(*Event)(nil),  // 1: cairn.event.v1.Event
-	(*Filter)(nil), // 2: cairn.event.v1.Filter
+	(Kind)(0),                  // 0: cairn.event.v1.Kind
+	(Detail)(0),                // 1: cairn.event.v1.Detail
+	(Move_Purpose)(0),          // 2: cairn.event.v1.Move.Purpose
+	(*Event)(nil),              // 3: cairn.event.v1.Event
+	(*Move)(nil),               // 4: cairn.event.v1.Move
+	(*OperationSummary)(nil),   // 5: cairn.event.v1.OperationSummary
+	(*Filter)(nil),             // 6: cairn.event.v1.Filter
+	(metapb.OperationKind)(0),  // 7: cairn.meta.v1.OperationKind
+	(metapb.OperationState)(0), // 8: cairn.meta.v1.OperationState
 }
 var file_api_clusterpb_event_proto_depIdxs = []int32{
 	0, // 0: cairn.event.v1.Event.kind:type_name -> cairn.event.v1.Kind
-	0, // 1: cairn.event.v1.Filter.kinds:type_name -> cairn.event.v1.Kind
-	2, // [2:2] is the sub-list for method output_type
-	2, // [2:2] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	1, // 1: cairn.event.v1.Event.detail:type_name -> cairn.event.v1.Detail
+	4, // 2: cairn.event.v1.Event.move:type_name -> cairn.event.v1.Move
+	5, // 3: cairn.event.v1.Event.operation:type_name -> cairn.event.v1.OperationSummary
+	2, // 4: cairn.event.v1.Move.purpose:type_name -> cairn.event.v1.Move.Purpose
+	7, // 5: cairn.event.v1.OperationSummary.kind:type_name -> cairn.meta.v1.OperationKind
+	8, // 6: cairn.event.v1.OperationSummary.state:type_name -> cairn.meta.v1.OperationState
+	0, // 7: cairn.event.v1.Filter.kinds:type_name -> cairn.event.v1.Kind
+	8, // [8:8] is the sub-list for method output_type
+	8, // [8:8] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_event_proto_init() }
@@ -464,14 +996,14 @@ func file_api_clusterpb_event_proto_init() {
 		return
 	}
 	file_api_clusterpb_event_proto_msgTypes[0].OneofWrappers = []any{}
-	file_api_clusterpb_event_proto_msgTypes[1].OneofWrappers = []any{}
+	file_api_clusterpb_event_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_event_proto_rawDesc), len(file_api_clusterpb_event_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   2,
+			NumEnums:      3,
+			NumMessages:   4,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -2990,13 +2990,14 @@ func (x *ListEventsRequest) GetLimit() uint32 {
 }
 
 type ListEventsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Events        []*Event               `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`                                                                         // oldest first
-	Next          map[uint64]uint64      `protobuf:"bytes,2,rep,name=next,proto3" json:"next,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // latest sequence number, by node
-	Omitted       uint64                 `protobuf:"varint,3,opt,name=omitted,proto3" json:"omitted,omitempty"`                                                                      // older events that exceeded the limit
-	Unreachable   []uint64               `protobuf:"varint,4,rep,packed,name=unreachable,proto3" json:"unreachable,omitempty"`                                                       // nodes whose events are missing
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state                    protoimpl.MessageState `protogen:"open.v1"`
+	Events                   []*Event               `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`                                                                          // oldest first
+	Next                     map[uint64]uint64      `protobuf:"bytes,2,rep,name=next,proto3" json:"next,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`  // latest sequence number, by node
+	Omitted                  uint64                 `protobuf:"varint,3,opt,name=omitted,proto3" json:"omitted,omitempty"`                                                                       // older events that exceeded the limit
+	Unreachable              []uint64               `protobuf:"varint,4,rep,packed,name=unreachable,proto3" json:"unreachable,omitempty"`                                                        // nodes whose events are missing
+	DiscardedUntilUnixMicros int64                  `protobuf:"varint,5,opt,name=discarded_until_unix_micros,json=discardedUntilUnixMicros,proto3" json:"discarded_until_unix_micros,omitempty"` // a node may have discarded requested events up to this time; 0: none has
+	unknownFields            protoimpl.UnknownFields
+	sizeCache                protoimpl.SizeCache
 }
 
 func (x *ListEventsResponse) Reset() {
@@ -3055,6 +3056,13 @@ func (x *ListEventsResponse) GetUnreachable() []uint64 {
 		return x.Unreachable
 	}
 	return nil
+}
+
+func (x *ListEventsResponse) GetDiscardedUntilUnixMicros() int64 {
+	if x != nil {
+		return x.DiscardedUntilUnixMicros
+	}
+	return 0
 }
 
 var File_api_clusterpb_shard_proto protoreflect.FileDescriptor
@@ -3331,12 +3339,13 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"AfterEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xfc\x01\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xbb\x02\n" +
 	"\x12ListEventsResponse\x12-\n" +
 	"\x06events\x18\x01 \x03(\v2\x15.cairn.event.v1.EventR\x06events\x12B\n" +
 	"\x04next\x18\x02 \x03(\v2..cairn.cluster.v1.ListEventsResponse.NextEntryR\x04next\x12\x18\n" +
 	"\aomitted\x18\x03 \x01(\x04R\aomitted\x12 \n" +
-	"\vunreachable\x18\x04 \x03(\x04R\vunreachable\x1a7\n" +
+	"\vunreachable\x18\x04 \x03(\x04R\vunreachable\x12=\n" +
+	"\x1bdiscarded_until_unix_micros\x18\x05 \x01(\x03R\x18discardedUntilUnixMicros\x1a7\n" +
 	"\tNextEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01*\x81\x02\n" +

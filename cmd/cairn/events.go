@@ -6,7 +6,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
+	"os"
 	"slices"
 	"strings"
 	"time"
@@ -47,24 +49,37 @@ type eventView struct {
 func newEvents(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "events",
-		Short: "Show decisions, leader changes, health changes, slow requests and the audit trail",
-		Long: `Show the events of all nodes, oldest first by the nodes' clocks. Each line has the time, the node, the
-kind, the shard or group, and details. With -o json, each line is a JSON object. A node keeps at least its
-latest 20,000 events; a crash may lose the very last ones.
+		Short: "Show what has happened: failures, moves, operations and the audit trail",
+		Long: `Show what has happened in the cluster, with one line for each cause, oldest first by the nodes' clocks.
+A line says "at least" if it may lack events, for example those of a node that is down. A problem that stops
+clients now, such as a lost quorum, comes last.
+
+--steps adds the single events to each line. --all shows only single events, including those of Cairn's own
+ranges and the audit trail; --kind and --range imply it. With -o json, each line is a JSON object.
+
+With --follow, a terminal shows the progress of a line in place. In a pipe, each change prints the line
+again, in JSON with the same id. A node keeps at least its latest 20,000 events; a crash may lose the very
+last ones.
 
 Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 		Example: `  cairn events --since 10m
-  cairn events --shard orders/112 --follow
-  cairn events --group orders --kind shard-split,shard-merged
+  cairn events --follow
+  cairn events --shard orders/112 --steps
+  cairn events --all --node db3
   cairn events --kind called,denied
-  cairn events --kind possible-loss -o json | jq .message`,
+  cairn events -o json | jq 'select(.warning).message'`,
 		Args: cobra.NoArgs,
 	}
 	var f eventFlags
 	f.register(c)
 	c.Flags().DurationVar(&f.since, "since", 0, "show only events of the last `DURATION`")
-	limit := c.Flags().Uint32("limit", 100, "show the latest `N` events, at most 5000")
-	follow := c.Flags().BoolP("follow", "f", false, "keep printing new events")
+	limit := c.Flags().Uint32("limit", 100, "show the latest `N` lines; with --all, at most 5000")
+	follow := c.Flags().BoolP("follow", "f", false, "keep printing what happens")
+	steps := c.Flags().Bool("steps", false, "show the single events below each line")
+	all := c.Flags().Bool("all", false, "show every single event, instead of one line for each cause")
+	for _, flag := range []string{"all", "kind", "range"} {
+		c.MarkFlagsMutuallyExclusive("steps", flag)
+	}
 	cli.CompleteFlag(c, "group", cli.Completer(e, listShardGroups))
 	cli.CompleteFlag(c, "shard", cli.Completer(e, listShards))
 	cli.CompleteFlag(c, "node", cli.Completer(e, listNodes))
@@ -74,7 +89,15 @@ Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 		if err != nil {
 			return err
 		}
-		return printEvents(ctx, e, cl, &clusterpb.ListEventsRequest{Filter: filter, Limit: *limit}, *follow, out)
+		if *all || len(filter.Kinds) > 0 || filter.RangeId != 0 {
+			req := &clusterpb.ListEventsRequest{Filter: filter, Limit: *limit}
+			return printFeed(ctx, cl, &eventFeed{client: cl, stderr: e.Err, req: req}, *follow, out)
+		}
+		stories := &storyFeed{client: cl, stderr: e.Err, filter: filter, limit: int(*limit), withSteps: *steps}
+		if *follow && !*steps && !out.JSON && cli.IsTerminal(e.Out) {
+			stories.screen = e.Out.(*os.File)
+		}
+		return printFeed(ctx, cl, stories, *follow, out)
 	}
 	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
@@ -129,36 +152,76 @@ func (f *eventFlags) filter(names *cli.Directory, now time.Time) (*clusterpb.Fil
 	return out, cli.JoinUsageErrors(shardErr, nodeErr, rangeErr, kindErr)
 }
 
-// printEvents prints the requested events. With follow it polls for more until ctx ends, also across a restart of the
-// node.
-func printEvents(
-	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, req *clusterpb.ListEventsRequest, follow bool,
-	out printer,
-) error {
-	var unreachable []uint64
+// feed is one of the two views of cairn events.
+type feed interface {
+	// read requests the events since its previous call.
+	read(context.Context) (*clusterpb.ListEventsResponse, error)
+	// print prints what has changed since its previous call, and the notices.
+	print(out printer, notices []string) error
+	howToSeeOmitted() string
+}
+
+// eventFeed shows single events.
+type eventFeed struct {
+	client clusterpb.ClusterClient
+	stderr io.Writer
+	req    *clusterpb.ListEventsRequest
+	latest *clusterpb.ListEventsResponse
+}
+
+func (f *eventFeed) read(ctx context.Context) (*clusterpb.ListEventsResponse, error) {
+	resp, err := listEvents(ctx, f.client, f.req)
+	if err == nil {
+		f.latest, f.req.After, f.req.Limit = resp, resp.Next, 0
+	}
+	return resp, err
+}
+
+func (f *eventFeed) print(out printer, notices []string) error {
+	printNotices(f.stderr, notices)
+	return out.events(f.latest.Events)
+}
+
+func (*eventFeed) howToSeeOmitted() string { return "raise --limit, or add a filter" }
+
+func listEvents(
+	ctx context.Context, cl clusterpb.ClusterClient, req *clusterpb.ListEventsRequest,
+) (*clusterpb.ListEventsResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
+	defer cancel()
+	return cl.ListEvents(ctx, req)
+}
+
+func printNotices(stderr io.Writer, notices []string) {
+	for _, notice := range notices {
+		fmt.Fprintln(stderr, notice)
+	}
+}
+
+// printFeed prints a feed. With follow it polls for more until ctx ends, also across a restart of the node.
+func printFeed(ctx context.Context, cl clusterpb.ClusterClient, f feed, follow bool, out printer) error {
+	var previous *clusterpb.ListEventsResponse
 	err := await.Loop{Interval: pollInterval}.Until(ctx, func(ctx context.Context) (bool, error) {
-		if req.After != nil {
-			out.nodes = cli.FetchDirectory(ctx, cl) // nodes may have joined
-		}
-		reqCtx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
-		defer cancel()
-		resp, err := cl.ListEvents(reqCtx, req)
+		resp, err := f.read(ctx)
 		switch {
-		case err != nil && req.After == nil:
+		case err != nil && previous == nil:
 			return false, err
 		case err != nil:
 			return false, await.Retryable(err)
 		}
-		if len(resp.Unreachable) > 0 && !slices.Equal(resp.Unreachable, unreachable) {
-			fmt.Fprintf(e.Err, "events of unreachable nodes are missing: %s\n", out.nodes.List(resp.Unreachable))
+		if previous != nil && len(resp.Events) > 0 {
+			out.nodes = cli.FetchDirectory(ctx, cl) // nodes may have joined
+		}
+		var notices []string
+		if len(resp.Unreachable) > 0 && !slices.Equal(resp.Unreachable, previous.GetUnreachable()) {
+			notices = append(notices, "events of unreachable nodes are missing: "+out.nodes.List(resp.Unreachable))
 		}
 		if resp.Omitted > 0 {
-			fmt.Fprintf(e.Err, "omitted %s: raise --limit, or add a filter\n",
-				cli.Plural(int(resp.Omitted), "older event", "older events"))
+			notices = append(notices, "omitted "+cli.Plural(int(resp.Omitted), "older event", "older events")+
+				": "+f.howToSeeOmitted())
 		}
-		req.After, req.Limit = resp.Next, 0
-		unreachable = resp.Unreachable
-		return !follow, out.events(resp.Events)
+		previous = resp
+		return !follow, f.print(out, notices)
 	})
 	switch stopped, ok := errors.AsType[*await.StoppedError](err); {
 	case !ok:
@@ -199,15 +262,20 @@ func (p printer) eventView(e *clusterpb.Event) eventView {
 }
 
 func (p printer) events(events []*clusterpb.Event) error {
-	var rows [][]string
+	if !p.JSON {
+		return p.Rows(nil, p.eventRows(events))
+	}
+	for _, e := range events {
+		if err := json.NewEncoder(p.Writer).Encode(p.eventView(e)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (p printer) eventRows(events []*clusterpb.Event) (rows [][]string) {
 	for _, e := range events {
 		v := p.eventView(e)
-		if p.JSON {
-			if err := json.NewEncoder(p.Writer).Encode(v); err != nil {
-				return err
-			}
-			continue
-		}
 		subject, detail := orDash(v.Group), oneLine(v.Message)
 		if v.Shard != nil {
 			subject = cli.ShardName(v.Group, *v.Shard)
@@ -229,8 +297,5 @@ func (p printer) events(events []*clusterpb.Event) error {
 		}
 		rows = append(rows, []string{v.Time, v.NodeName, v.Kind, subject, detail})
 	}
-	if p.JSON {
-		return nil
-	}
-	return p.Rows(nil, rows)
+	return rows
 }

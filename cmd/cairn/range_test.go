@@ -122,7 +122,7 @@ func TestShardGolden(t *testing.T) {
 		{"shard ls orders", "shards.txt"},
 		{"shard ls orders -o json", "shards.json"},
 		{"shard show orders/0", "shard-show.txt"},
-		{"events --group orders -o json", "events.json"},
+		{"events --all --group orders -o json", "events.json"},
 		{"shard-group ls", "shard-groups.txt"},
 		{"shard-group create orders --shards 3 --replication async constraints=+region=eu:2", "shard-groups.txt"},
 		{"range show orders/2", "shard-range.txt"},

@@ -80,8 +80,8 @@ func NewNode() *Node {
 		process:  NewProcess(),
 		versions: Quantity{Name: "version cache, MiB", Limit: 32},
 		entries:  Quantity{Name: "entry cache, MiB", Limit: 8},
-		// A node keeps three lists of 20,000 events, at about 300 bytes per event.
-		keptEvents: Quantity{Name: "events in memory, MiB", Limit: 18},
+		// A node keeps three lists of 20,000 events, at about 380 bytes per event.
+		keptEvents: Quantity{Name: "events in memory, MiB", Limit: 22},
 		files:      Quantity{Name: "files in the store", Noise: 5},
 		tables:     Quantity{Name: "Pebble's tables, MiB", Noise: 1},
 		wal:        Quantity{Name: "Pebble's WAL, MiB", Limit: 64},

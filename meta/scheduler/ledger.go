@@ -144,6 +144,8 @@ func (s *Scheduler) emitEvent(e *entry, kind EventKind, what string) {
 		Goal:       e.decision.Goal,
 		What:       what,
 		Reason:     e.decision.Reason,
+		Decision:   &e.decision,
+		Operation:  e.operationID,
 	}
 	if r := s.ranges[e.id]; r != nil {
 		ev.Descriptor = r.desc

@@ -106,6 +106,10 @@ type Event struct {
 	Reason     string
 	Scores     []allocator.Score // for Decided
 	Took       time.Duration     // for Done, Abandoned and Withdrawn
+	// Decision is nil for Blocked and Unblocked, and must not be modified. Operation is the operation that has
+	// requested the decision, or 0.
+	Decision  *allocator.Decision
+	Operation uint64
 }
 
 // Entry describes a decision in flight.

@@ -23,6 +23,7 @@ func (s *Cluster) ListEvents(
 		own := a.Status.GetEvents()
 		resp.Events, resp.Omitted = append(resp.Events, own.GetEvents()...), resp.Omitted+own.GetOmitted()
 		maps.Copy(resp.Next, own.GetNext())
+		resp.DiscardedUntilUnixMicros = max(resp.DiscardedUntilUnixMicros, own.GetDiscardedUntilUnixMicros())
 	}
 	slices.SortStableFunc(resp.Events, func(a, b *clusterpb.Event) int {
 		return cmp.Compare(a.UnixMicros, b.UnixMicros)
@@ -32,8 +33,13 @@ func (s *Cluster) ListEvents(
 
 func (s *Cluster) localEvents(req *clusterpb.ListEventsRequest) *clusterpb.ListEventsResponse {
 	self := uint64(s.node.Identity().NodeID)
-	events, next := s.node.Parts().Events.Read(req.Filter, req.After[self])
-	return keepLatest(&clusterpb.ListEventsResponse{Events: events, Next: map[uint64]uint64{self: next}}, req.Limit)
+	log := s.node.Parts().Events
+	events, next := log.Read(req.Filter, req.After[self])
+	return keepLatest(&clusterpb.ListEventsResponse{
+		Events:                   events,
+		Next:                     map[uint64]uint64{self: next},
+		DiscardedUntilUnixMicros: log.DiscardedUntil(req.After[self]),
+	}, req.Limit)
 }
 
 func keepLatest(resp *clusterpb.ListEventsResponse, limit uint32) *clusterpb.ListEventsResponse {

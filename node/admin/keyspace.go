@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -22,7 +23,18 @@ func (s *Cluster) CreateKeyspace(
 			return nil, err
 		}
 	}
+	began := time.Now()
 	rec, err := s.node.Parts().Keyspaces.Create(ctx, req)
+	if err == nil && !req.DryRun {
+		s.node.Parts().Events.Record(&clusterpb.Event{
+			Kind:           clusterpb.Kind_KIND_OPERATION,
+			Detail:         clusterpb.Detail_DETAIL_CREATED,
+			Group:          req.Name,
+			DurationMicros: time.Since(began).Microseconds(),
+			ShardCount:     rec.GetShardGroup().GetShards(),
+			Message:        "created",
+		})
+	}
 	return &clusterpb.CreateKeyspaceResponse{Keyspace: rec}, err
 }
 
@@ -37,6 +49,11 @@ func (s *Cluster) DropKeyspace(
 	}
 	n, err := s.node.Parts().Keyspaces.Drop(ctx, req.Name)
 	if err == nil {
+		s.node.Parts().Events.Record(&clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_OPERATION,
+			Group:   req.Name,
+			Message: "dropped",
+		})
 		// After an error, the keyspace's users stay until the next drop.
 		_ = s.node.Parts().Users.DeleteDroppedRealms(ctx)
 	}

@@ -179,13 +179,35 @@ func (s *Cluster) TransferRange(
 	case w.Leader == own && req.DryRun:
 		return resp, m.CheckSuccessor(ctx, base.RangeID(req.RangeId), base.NodeID(req.ToNode))
 	case w.Leader == own:
-		return resp, m.Transfer(ctx, base.RangeID(req.RangeId), base.NodeID(req.ToNode), req.Force)
+		return resp, s.transfer(ctx, d, req)
 	}
 	err = s.forward(ctx, ks, d.Start, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		resp, err = cl.TransferRange(ctx, req)
 		return err
 	})
 	return resp, err
+}
+
+// transfer hands over a range that this node leads, and records that an operator has asked for it.
+func (s *Cluster) transfer(ctx context.Context, d *metapb.RangeDescriptor, req *clusterpb.TransferRangeRequest) error {
+	parts, began := s.node.Parts(), time.Now()
+	err := parts.Operations.Transfer(ctx, base.RangeID(req.RangeId), base.NodeID(req.ToNode), req.Force)
+	if err != nil {
+		return err
+	}
+	e := &clusterpb.Event{
+		Kind:           clusterpb.Kind_KIND_OPERATION,
+		Detail:         clusterpb.Detail_DETAIL_TRANSFERRED,
+		RangeId:        req.RangeId,
+		PeerNodeId:     req.ToNode,
+		DurationMicros: time.Since(began).Microseconds(),
+		Message:        "transferred to " + base.NodeID(req.ToNode).String() + " on request",
+	}
+	if d.Shard != nil {
+		e.Group, e.Shard = d.Shard.Group, new(desc.ShardNumber(d))
+	}
+	parts.Events.Record(e)
+	return nil
 }
 
 // hasReplica reports whether this node has a replica of the first range of a keyspace.

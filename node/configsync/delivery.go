@@ -164,9 +164,9 @@ func (d *Delivery) OnTargets(t *metapb.Targets, age time.Duration) {
 }
 
 func (d *Delivery) restart(t *metapb.RestartTarget) {
-	d.recordEvent("restarting for operation %d", t.OpId)
+	d.recordEvent(t.OpId, clusterpb.Detail_DETAIL_RESTARTING, "restarting for operation %d", t.OpId)
 	if err := d.cfg.Process.Restart(t); err != nil {
-		d.recordEvent("cannot restart: %v", err)
+		d.recordEvent(t.OpId, clusterpb.Detail_DETAIL_FAILED, "cannot restart: %v", err)
 		d.withLock(func() {
 			d.core.OnRestartFailed()
 			d.restartFailure = &metapb.RestartFailure{
@@ -243,8 +243,14 @@ func (d *Delivery) withLock(f func()) {
 	f()
 }
 
-func (d *Delivery) recordEvent(format string, args ...any) {
+// recordEvent records what this node did with a target. op is the rollout that has asked for it, or 0.
+func (d *Delivery) recordEvent(op uint64, detail clusterpb.Detail, format string, args ...any) {
 	message := fmt.Sprintf(format, args...)
 	d.cfg.Logger.Info("rollout target", "what", message)
-	d.cfg.Events.Record(&clusterpb.Event{Kind: clusterpb.Kind_KIND_ROLLOUT, Message: message})
+	d.cfg.Events.Record(&clusterpb.Event{
+		Kind:        clusterpb.Kind_KIND_ROLLOUT,
+		Detail:      detail,
+		OperationId: op,
+		Message:     message,
+	})
 }

@@ -67,7 +67,7 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 			d.changed = make(chan struct{})
 		})
 		d.cfg.OnApplied()
-		d.recordEvent("applied %s v%d", t.Name, t.Version)
+		d.recordEvent(t.OpId, clusterpb.Detail_DETAIL_DONE, "applied %s v%d", t.Name, t.Version)
 		d.store(t)
 		return
 	}
@@ -85,7 +85,7 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	}
 	d.withLock(func() { d.core.OnFailed(t, reason, refused) })
 	if refused && reason != before.Pending && d.ctx.Err() == nil {
-		d.recordEvent("refused %s v%d: %s", t.Name, t.Version, reason)
+		d.recordEvent(t.OpId, clusterpb.Detail_DETAIL_FAILED, "refused %s v%d: %s", t.Name, t.Version, reason)
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/rollout"
@@ -71,9 +72,10 @@ func (d *Delivery) applySecrets(t *metapb.DocumentTarget) {
 	err := d.configure(t.Name, v, false /* trial */)
 	switch {
 	case err == nil:
-		d.recordEvent("applied the changed secrets of %s v%d", t.Name, v.Number)
+		d.recordEvent(t.OpId, clusterpb.Detail_DETAIL_DONE, "applied the changed secrets of %s v%d", t.Name, v.Number)
 	case !errors.Is(err, shard.ErrBusy) && !wasRefused:
-		d.recordEvent("refused the changed secrets of %s v%d: %s", t.Name, v.Number, clip(err.Error()))
+		d.recordEvent(t.OpId, clusterpb.Detail_DETAIL_FAILED,
+			"refused the changed secrets of %s v%d: %s", t.Name, v.Number, clip(err.Error()))
 	}
 	if err != nil {
 		err = fmt.Errorf("a changed secret is not in force: %w", err)

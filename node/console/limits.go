@@ -41,6 +41,10 @@ const (
 	maxProblems = 100
 	// maxEvents limits the events that one survey adds to the history. The others are only counted.
 	maxEvents = 200
+	// maxStories limits the stories in the view that have ended, and maxSteps the steps of each. A story is sent again
+	// whenever it changes.
+	maxStories = 100
+	maxSteps   = 40
 	// maxPeerLists is the number of nodes above which the view lists only each node's unreachable peers, and no longer
 	// the reachable ones.
 	maxPeerLists = 48

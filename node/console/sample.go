@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/meta/story"
 	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/recorder"
 )
@@ -44,6 +45,7 @@ type sampler struct {
 
 	nodesMeasured, rangesMeasured time.Time
 
+	stories     stories
 	survey      *survey
 	lastSurvey  time.Time         // start of the last survey
 	viewChanged bool              // the view has changed since then
@@ -69,6 +71,8 @@ func (s *sampler) run(ctx context.Context) {
 		case <-s.opened:
 		case s.survey = <-surveys:
 			surveying, s.cursors, f.Events, f.Omitted = false, s.survey.next, s.survey.events, s.survey.omitted
+			s.stories.update(s.survey)
+			s.survey.responses, s.survey.present = nil, story.Present{}
 		case <-ctx.Done():
 			return
 		}
@@ -82,10 +86,10 @@ func (s *sampler) run(ctx context.Context) {
 		if !surveying && s.surveyDue() {
 			q := s.nextSurveyRequest()
 			surveying = true
-			inferred := s.last.inferred
+			inferred, began := s.last.inferred, s.now()
 			s.running.Go(func() {
 				result := newSurvey(s.cfg.Inspector.Inspect(ctx, q), q.Events.After)
-				result.inferredBefore = inferred
+				result.inferredBefore, result.began = inferred, began
 				surveys <- result
 			})
 		}
@@ -102,7 +106,7 @@ func (s *sampler) idleInterval() time.Duration {
 // takeSample builds the current view. Unless a page is open, it sends nothing to other nodes.
 func (s *sampler) takeSample(ctx context.Context, open bool) *sample {
 	if !open {
-		s.survey = &survey{}
+		s.survey, s.stories, s.cursors = &survey{}, stories{}, nil // the next page gets stories from all events
 	}
 	s.readRecords(ctx, open)
 	x := &sample{
@@ -137,6 +141,9 @@ func (s *sampler) takeSample(ctx context.Context, open bool) *sample {
 	}
 	cluster.Problems = x.addProblems(inferred)
 	x.view["cluster"] = cluster
+	for id, entry := range s.stories.entries {
+		x.view["story/"+id] = entry
+	}
 	return x
 }
 
@@ -204,10 +211,11 @@ func (s *sampler) surveyDue() bool {
 func (s *sampler) nextSurveyRequest() inspect.Request {
 	s.lastSurvey, s.viewChanged = time.Now(), false
 	since := &clusterpb.Filter{SinceUnixMicros: s.now().Add(-historySpan).UnixMicro()}
+	limit := max(maxEvents, story.MaxEvents/max(1, len(s.last.nodes)))
 	q := inspect.Request{
 		Problems: true,
 		Replicas: s.rangeCount <= maxSurveyedRanges,
-		Events:   &clusterpb.ListEventsRequest{Filter: since, After: s.cursors, Limit: maxEvents},
+		Events:   &clusterpb.ListEventsRequest{Filter: since, After: s.cursors, Limit: uint32(limit)},
 	}
 	if q.Replicas {
 		q.Shards = s.last.maxGroupShards

@@ -2,12 +2,14 @@ package console
 
 import (
 	"cmp"
-	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/meta/story"
 	"github.com/cairndb/cairn/node/inspect"
 )
 
@@ -25,6 +27,11 @@ type survey struct {
 	events  []event
 	omitted uint64            // number of events that were left out
 	next    map[uint64]uint64 // by node: the position of the last event that was read
+
+	// These fields are the input of the stories. The sampler clears them once it has used them.
+	began     time.Time
+	responses []*clusterpb.ListEventsResponse
+	present   story.Present
 
 	databases map[string]databaseEntry // by group, if its storage has declared its terms
 
@@ -46,11 +53,15 @@ func newSurvey(r *inspect.Result, after map[uint64]uint64) *survey {
 		databases: map[string]databaseEntry{},
 		stuck:     map[uint64]string{},
 		problems:  r.Cluster.Status.GetDiagnosis().GetProblems(),
+		present:   story.Present{Status: r.Cluster.Status, Operations: r.Cluster.Records.Operations},
 		promises:  r.Cluster.Status.GetDiagnosis().GetPromises(),
 	}
 	for _, a := range r.Nodes {
 		if a.Err == nil {
 			s.nodes[a.Record.NodeId] = a.Status
+			s.responses = append(s.responses, a.Status.Events)
+		} else if !liveness.IsFinal(a.Record.State) {
+			s.responses = append(s.responses, &clusterpb.ListEventsResponse{Unreachable: []uint64{a.Record.NodeId}})
 		}
 	}
 	for _, e := range r.Cluster.Ranges {
@@ -121,23 +132,6 @@ func (s *survey) mergeEvents(after map[uint64]uint64) {
 	excess := max(0, len(all)-maxEvents)
 	s.omitted += uint64(excess)
 	for _, e := range all[excess:] {
-		text := e.Message
-		if e.Caller != "" {
-			text = e.Caller + ": " + text
-		}
-		s.events = append(s.events, event{
-			ID:    fmt.Sprint(e.NodeId, "/", e.Seq),
-			Time:  e.UnixMicros / 1000,
-			Node:  e.NodeId,
-			Kind:  enumName("KIND_", e.Kind),
-			Group: e.Group,
-			Shard: e.Shard,
-			Range: e.RangeId,
-			Peer:  e.PeerNodeId,
-			Text:  text,
-
-			Operation: e.OperationId,
-			Related:   e.RelatedShards,
-		})
+		s.events = append(s.events, newEvent(e))
 	}
 }

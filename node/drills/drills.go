@@ -21,6 +21,7 @@ import (
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/rollout"
+	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/shard"
 )
@@ -44,6 +45,7 @@ type Config struct {
 	Secrets    func(group string) map[string]string
 	Now        func() base.Instant
 	UnixMicros func() int64
+	Events     *events.Log
 }
 
 // Service implements clusterpb.DrillsServer and its peer service. It is safe for concurrent use.
@@ -65,6 +67,7 @@ func (s *Service) RunDrill(req *clusterpb.RunDrillRequest, stream clusterpb.Dril
 		cfg:    &s.cfg,
 		req:    req,
 		stream: stream,
+		began:  s.cfg.Now(),
 		copies: copies{cfg: &s.cfg, group: req.Group, shard: req.Shard, drill: rand.Uint64()},
 	}
 	perform := r.perform

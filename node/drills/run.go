@@ -21,6 +21,7 @@ import (
 
 // run is one drill.
 type run struct {
+	began    base.Instant
 	cfg      *Config
 	req      *clusterpb.RunDrillRequest
 	stream   clusterpb.Drills_RunDrillServer
@@ -325,6 +326,7 @@ func (r *run) store(ctx context.Context, result *metapb.DrillResult) error {
 		return ctx.Err()
 	}
 	result.UnixMicros = r.cfg.UnixMicros()
+	r.recordEvent(result)
 	return retry(ctx, stepTimeout, func(ctx context.Context) error {
 		record, revision, err := r.readRecord(ctx)
 		if err != nil {
@@ -339,6 +341,27 @@ func (r *run) store(ctx context.Context, result *metapb.DrillResult) error {
 		}
 		return errors.New("another drill has changed the shard's record")
 	})
+}
+
+// recordEvent records the result of a part, unless the part was skipped.
+func (r *run) recordEvent(result *metapb.DrillResult) {
+	e := &clusterpb.Event{
+		Kind:           clusterpb.Kind_KIND_OPERATION,
+		Group:          r.req.Group,
+		Shard:          new(r.req.Shard),
+		DurationMicros: r.cfg.Now().Sub(r.began).Microseconds(),
+		Message: fmt.Sprintf("the %s drill has %s: %s", drill.PartName(result.Part), drill.OutcomeName(result.Outcome),
+			result.Detail),
+	}
+	switch result.Outcome {
+	case drill.Passed:
+		e.Detail = clusterpb.Detail_DETAIL_DRILL_PASSED
+	case drill.Failed:
+		e.Detail = clusterpb.Detail_DETAIL_DRILL_FAILED
+	default:
+		return
+	}
+	r.cfg.Events.Record(e)
 }
 
 // readRecord returns the shard's record, which has no results if it is not stored.

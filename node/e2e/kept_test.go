@@ -52,13 +52,14 @@ func (c *resharded) wantKeys(want []string) {
 	got := map[string]bool{}
 	for item, err := range c.kv.Scan(ctx, "", "") {
 		if err != nil {
-			c.t.Fatalf("%v\n%s%s", err, c.cairn("shard", "ls", "orders"), c.cairn("events", "--group", "orders"))
+			c.t.Fatalf("%v\n%s%s", err, c.cairn("shard", "ls", "orders"),
+				c.cairn("events", "--all", "--group", "orders"))
 		}
 		got[string(item.Key)] = true
 	}
 	for _, key := range want {
 		if !got[key] {
-			c.t.Fatalf("the key %s is lost\n%s", key, c.cairn("events", "--group", "orders"))
+			c.t.Fatalf("the key %s is lost\n%s", key, c.cairn("events", "--all", "--group", "orders"))
 		}
 	}
 }

@@ -325,7 +325,7 @@ func TestOwnerThatFailsIsReported(t *testing.T) {
 	s.procs[2].args = append(s.procs[2].args, "--flaw", "return")
 	s.start(s.procs...)
 	<-time.After(time.Minute)
-	s.wantOutput("function panicked: a planted flaw", "events --shard jobs/0")
+	s.wantOutput("function panicked: a planted flaw", "events --all --shard jobs/0")
 	s.awaitOutput("no process can own the shard.*function returned before its context ended", "shard show jobs/0")
 	calls := slices.DeleteFunc(s.since(began), func(r ownerRecord) bool { return r.shard != 0 })
 	if elections := calls[len(calls)-1].token - calls[0].token; len(calls) > 3*8 || elections > 3*8*2 {

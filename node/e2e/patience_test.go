@@ -240,7 +240,7 @@ func TestShortSilenceOnlyDelaysWrites(t *testing.T) {
 func TestStallingSiteCausesNoFailover(t *testing.T) {
 	c := startSites(t, 3, 3, false)
 	leader, others := c.stopBalancing()
-	before := c.cairn("events", "--shard", "orders/0")
+	before := c.cairn("events", "--all", "--shard", "orders/0")
 	ranges, shards := c.whileWriting(others[0], 10*time.Second, func() {
 		for d := 300 * time.Millisecond; d <= time.Second; d += 70 * time.Millisecond {
 			pauseFor(d, leader)
@@ -252,7 +252,7 @@ func TestStallingSiteCausesNoFailover(t *testing.T) {
 	if n := metrics(t, others[0])["cairn_failovers_total"]; n > 0 {
 		t.Errorf("got %v failovers, want none", n)
 	}
-	after := c.cairn("events", "--shard", "orders/0")
+	after := c.cairn("events", "--all", "--shard", "orders/0")
 	if strings.Count(after, "leader-changed") != strings.Count(before, "leader-changed") {
 		t.Errorf("the shard has changed its leader:\n%s", after)
 	}
@@ -265,7 +265,7 @@ func TestKilledNodeIsNotWaitedFor(t *testing.T) {
 	ranges, shards := c.whileWriting(others[0], time.Second, leader.kill)
 	wantWithin(t, "range", ranges.longest, 350*time.Millisecond)
 	wantWithin(t, "shards", shards.longest, 600*time.Millisecond)
-	c.awaitOutput("failover from db.: .* refused or reset connections", "events --shard orders/0")
+	c.awaitOutput("failover from db.: .* refused or reset connections", "events --all --shard orders/0")
 }
 
 func TestDeadMachineIsReplacedAfterFailoverAfter(t *testing.T) {
@@ -275,7 +275,8 @@ func TestDeadMachineIsReplacedAfterFailoverAfter(t *testing.T) {
 	ranges, shards := c.whileWriting(others[0], 200*time.Millisecond, c.machines[leader].LosePower)
 	wantWithin(t, "range", ranges.longest, defaultFailoverAfter+time.Second)
 	wantWithin(t, "shards", shards.longest, defaultFailoverAfter+time.Second)
-	c.awaitOutput(`failover from db.: .* was silent for 1.5s, and failover_after is 1.5s`, "events --shard orders/0")
+	c.awaitOutput(`failover from db.: .* was silent for 1.5s, and failover_after is 1.5s`,
+		"events --all --shard orders/0")
 }
 
 // Whichever way the leader is impaired, the two healthy nodes must take over.
@@ -356,7 +357,7 @@ func TestUnsteadyNodeGetsLeadersBackLaterEachTime(t *testing.T) {
 		}
 	}
 	c.wantOutput(`db3 has lost its leaders 3 times .* was silent for (.|\n)*policy set failover_after`, "status")
-	t.Log(c.cairn("status"), c.cairn("events", "--shard", "orders/0"), c.cairn("node", "matrix"))
+	t.Log(c.cairn("status"), c.cairn("events", "--all", "--shard", "orders/0"), c.cairn("node", "matrix"))
 }
 
 // The node returns before the heartbeats have told the schedulers of its failover.

@@ -110,5 +110,5 @@ func TestShardThatHasJustGrownIsNotCopiedToNodeWithoutRoom(t *testing.T) {
 		}
 	}
 	c.wantOutput("too little disk space", "shard why orders/0")
-	c.wantOutput("abandoned.* has too little disk space", "events --shard orders/0")
+	c.wantOutput("abandoned.* has too little disk space", "events --all --shard orders/0")
 }

@@ -274,7 +274,7 @@ func TestRestoreAndUpgradeCommands(t *testing.T) {
 	c.wantNoLoss()
 	c.wantOutput("(?s)serves the new data.*exit 0", restoreCommand+" --wait")
 	c.onEachLeader(c.wantRestored)
-	c.wantOutput("(?s)stopping the shard.*way back ends.*first leader of the restored", "events --shard orders/0")
+	c.wantOutput("(?s)stopping the shard.*way back ends.*first leader of the restored", "events --all --shard orders/0")
 	c.wantOutput("exit 0", "shard pause orders/0")
 	c.wantOutput("shard resume", upgradeCommand)
 }

@@ -233,7 +233,7 @@ func TestCopiesAreReplacedIfCutHangs(t *testing.T) {
 	wantWithin(t, "split", c.whileWriting(func() { c.must("shard split orders/0 --wait") }), cutPause)
 	c.awaitOutput("local copy of orders/0 is cut or dropped", "shard show orders/1")
 	c.awaitCopies(2, 1, 2)
-	c.wantOutput("(?s)cannot cut the copy.*has failed to cut it", "events --shard orders/0")
+	c.wantOutput("(?s)cannot cut the copy.*has failed to cut it", "events --all --shard orders/0")
 	c.wantOutput(`^[^/]*$`, "events --kind copy-lost")
 	c.wantThirdServes(2)
 }
@@ -332,7 +332,7 @@ func TestCopiesFromBeforeSplitAreReplaced(t *testing.T) {
 	mustDo(t, errors.Join(s.Drop(ctx, 1), s.Drop(ctx, 2), s.DB.Follow(ctx, parent.(shard.Copy))))
 	c.procs[2].start()
 	c.awaitCopies(2, 1, 2)
-	c.wantOutput("had old data of this shard", "events --shard orders/0")
+	c.wantOutput("had old data of this shard", "events --all --shard orders/0")
 	c.wantThirdServes(2)
 }
 

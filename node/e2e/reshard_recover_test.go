@@ -66,7 +66,8 @@ func startWithUncutCopy(t *testing.T) (c *witnessed, wantReplicated func()) {
 		defer cancel()
 		for _, key := range replicated {
 			if _, found, err := c.kv.Get(ctx, key); err != nil || !found {
-				t.Fatalf("get %s: found %t, error %v\n%s", key, found, err, c.cairn("events", "--group", "orders"))
+				t.Fatalf("get %s: found %t, error %v\n%s", key, found, err,
+					c.cairn("events", "--all", "--group", "orders"))
 			}
 		}
 	}

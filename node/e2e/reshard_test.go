@@ -173,7 +173,7 @@ func serveFaultyStorage(t *testing.T, socket, endpoint string) *faultyStorage {
 func (c *cluster) must(command string) {
 	c.t.Helper()
 	if err := c.output("exit 0$", command); err != nil {
-		c.t.Fatalf("%v\n%s", err, c.cairn("events", "--group", "orders"))
+		c.t.Fatalf("%v\n%s", err, c.cairn("events", "--all", "--group", "orders"))
 	}
 }
 
@@ -261,7 +261,7 @@ func (c *resharded) splitAndMerge(copies int) {
 		c.awaitCuts((i + 1) * copies)
 	}
 	c.wantOutput(`(?s)split at \S+ into orders/1 and orders/2: requested by an operator.*successor of orders/0.*`+
-		`merged orders/1 and orders/3 into orders/5`, "events --shard orders/1")
+		`merged orders/1 and orders/3 into orders/5`, "events --all --shard orders/1")
 	c.wantOutput(`^[^/]*$`, "events --kind possible-loss")
 	c.awaitOutput("exit 0", "debug check")
 }

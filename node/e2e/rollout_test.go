@@ -311,7 +311,7 @@ func TestConfigFiles(t *testing.T) {
 
 	mustDo(t, os.WriteFile(path(c.procs[0]), []byte("size: 7"), 0o600))
 	c.awaitOutput(`(?s)db1 +v1 +differs.*exit 3`, "config status app")
-	if shown := c.cairn("events") + c.cairn("op", "ls", "--all") +
+	if shown := c.cairn("events", "--all") + c.cairn("op", "ls", "--all") +
 		c.cairn("config", "get", "app"); strings.Contains(shown, "hunter2") || c.nodesThatLogged("hunter2") > 0 {
 		t.Errorf("the secret is in a log or in this output:\n%s", shown)
 	}

@@ -104,8 +104,9 @@ func TestHandOverWaitsForRestartedNode(t *testing.T) {
 	c.procs[2].start()
 	c.awaitOutput("exit 0", "shard transfer orders/0 --to db3")
 	const led = `(?m)^(\S+) +db3 +leader-changed`
-	c.awaitOutput(led, "events --shard orders/0")
-	for _, m := range regexp.MustCompile(led).FindAllStringSubmatch(c.cairn("events", "--shard", "orders/0"), -1) {
+	c.awaitOutput(led, "events --all --shard orders/0")
+	events := c.cairn("events", "--all", "--shard", "orders/0")
+	for _, m := range regexp.MustCompile(led).FindAllStringSubmatch(events, -1) {
 		at, err := time.Parse(time.RFC3339, m[1])
 		mustDo(t, err)
 		if after := at.Sub(restarted); after > 0 && after < leadership.MaxLoan {

@@ -88,7 +88,7 @@ func TestSecondSiteTakesOverAndHandsBack(t *testing.T) {
 	c.wantOutput("exit 0",
 		"policy set --keyspace orders constraints=+region=us observers=0 observer_constraints=default")
 	c.awaitOutput(`(?s)(voter +caught up.*){2}`, "shard show orders/0")
-	c.wantOutput(`(?s)(copy-set-aside.*){2}`, "events --shard orders/0")
+	c.wantOutput(`(?s)(copy-set-aside.*){2}`, "events --all --shard orders/0")
 
 	for _, p := range eu {
 		mustDo(t, os.RemoveAll(filepath.Join(p.store, "cairn")))

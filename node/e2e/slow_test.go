@@ -151,7 +151,7 @@ func TestSlowPreparationOfDrainCompletes(t *testing.T) {
 	c := startSlow(t, "PrepareYield", 6*time.Minute, "")
 	c.wantCompletion("node drain db1 --wait")
 	c.wantOutput(`led +db[23]`, "shard show orders/0")
-	if events := c.cairn("events", "--group", "orders"); strings.Contains(events, "no progress") {
+	if events := c.cairn("events", "--all", "--group", "orders"); strings.Contains(events, "no progress") {
 		t.Errorf("got a decision that was abandoned:\n%s", events)
 	}
 }

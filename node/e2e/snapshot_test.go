@@ -174,7 +174,7 @@ func TestCopiesThatReturnAfterRediscoveryAreKept(t *testing.T) {
 	defer cancel()
 	for _, key := range replicated {
 		if _, found, err := c.kv.Get(ctx, key); err != nil || !found {
-			t.Fatalf("get %s: found %t, error %v\n%s", key, found, err, c.cairn("events", "--group", "orders"))
+			t.Fatalf("get %s: found %t, error %v\n%s", key, found, err, c.cairn("events", "--all", "--group", "orders"))
 		}
 	}
 	c.storages[2].fault.Store(&storageFault{method: "Follow", before: refuseCall})

@@ -88,7 +88,7 @@ func TestWitnessReplacesThirdCopyAndBack(t *testing.T) {
 	c := startMajority(t, 3)
 	c.convert(1)
 	c.convert(0)
-	t.Log(c.cairn("events", "--shard", "orders/0"))
+	t.Log(c.cairn("events", "--all", "--shard", "orders/0"))
 	c.addNode("w1", "d")
 	c.awaitOutput(`w1 .*active`, "node ls")
 	c.convert(1)

@@ -269,7 +269,7 @@ func TestWitnessedPairSurvivesEachFault(t *testing.T) {
 	c.survives("cut of the database's port", afterCrash, 1, func() {
 		c.machines[leader].LinkTo(c.machines[standby]).Port = virtual.PortRule{Number: databasePort, Cut: true}
 	})
-	c.wantOutput("the copy on db2 has left the in-sync set: it does not acknowledge", "events --shard orders/0")
+	c.wantOutput("the copy on db2 has left the in-sync set: it does not acknowledge", "events --all --shard orders/0")
 }
 
 func TestWitnessedSitesSurviveEachFault(t *testing.T) {
@@ -335,7 +335,7 @@ func TestWitnessedStaleCopyLeadsOnlyAfterRecover(t *testing.T) {
 	c.awaitOutput("exit 0", "shard recover orders/0 --accept-data-loss")
 	c.acked = c.acked[:replicated]
 	c.wantWrites("after the recovery", true)
-	c.awaitOutput("possible-loss", "events --shard orders/0")
+	c.awaitOutput("possible-loss", "events --all --shard orders/0")
 	c.heal()
 	c.wantNoLoss()
 }
@@ -349,7 +349,7 @@ func TestWitnessedShardKeepsMinCopies(t *testing.T) {
 	c.wantWrites("one copy and min_copies=1", true)
 	c.heal()
 	c.awaitOutput("exit 0", "policy set --keyspace orders min_copies=2")
-	c.awaitOutput("min_copies is 2", "events --shard orders/0")
+	c.awaitOutput("min_copies is 2", "events --all --shard orders/0")
 	c.copies[1].kill()
 	c.wantWrites("one copy again", false)
 	c.heal()

@@ -97,6 +97,9 @@ func (l *Log) Record(e *clusterpb.Event) {
 		return
 	}
 	e.Message, e.Group = clip(e.Message), clip(e.Group)
+	if op := e.Operation; op != nil {
+		op.Title, op.Note = clip(op.Title), clip(op.Note)
+	}
 	l.mu.Lock()
 	l.seq++
 	e.NodeId, e.Seq, e.UnixMicros = uint64(l.cfg.Node), l.seq, l.cfg.UnixMicros()
@@ -127,11 +130,27 @@ func (l *Log) Read(f *clusterpb.Filter, after uint64) (events []*clusterpb.Event
 	return events, next
 }
 
+// DiscardedUntil returns the time up to which the log may have discarded events with Seq > after, or 0 if it has all.
+func (l *Log) DiscardedUntil(after uint64) (unixMicros int64) {
+	for _, track := range l.tracks() {
+		if len(track) == MaxEvents && track[0].Seq > after+1 {
+			unixMicros = max(unixMicros, track[0].UnixMicros)
+		}
+	}
+	return unixMicros
+}
+
 // Bytes estimates the memory of the kept events. It visits all of them.
 func (l *Log) Bytes() (n int64) {
 	for _, track := range l.tracks() {
 		for _, e := range track {
 			n += eventOverhead + int64(len(e.Message)+len(e.Group)+len(e.Caller)+len(e.CallerAddress))
+			if e.Move != nil {
+				n += moveOverhead
+			}
+			if op := e.Operation; op != nil {
+				n += operationOverhead + int64(len(op.Title)+len(op.Note))
+			}
 		}
 	}
 	return n
@@ -182,5 +201,5 @@ func Matches(f *clusterpb.Filter, e *clusterpb.Event) bool {
 		(f.NodeId == 0 || f.NodeId == e.NodeId || f.NodeId == e.PeerNodeId) &&
 		(f.RangeId == 0 || f.RangeId == e.RangeId) &&
 		(len(f.Kinds) == 0 || slices.Contains(f.Kinds, e.Kind)) &&
-		e.UnixMicros >= f.SinceUnixMicros
+		e.UnixMicros >= f.SinceUnixMicros && (f.UntilUnixMicros == 0 || e.UnixMicros <= f.UntilUnixMicros)
 }

@@ -170,3 +170,25 @@ func FuzzDecode(f *testing.F) {
 		}
 	})
 }
+
+func TestDiscardedEventsAreAdmitted(t *testing.T) {
+	now := int64(0)
+	l := Open(Config{Path: filepath.Join(t.TempDir(), "events"), UnixMicros: func() int64 { return now }})
+	record := func(n int) {
+		for range n {
+			now++
+			l.Record(&clusterpb.Event{})
+		}
+	}
+	record(MaxEvents - 1)
+	if got := l.DiscardedUntil(0); got != 0 {
+		t.Errorf("before the log is full: got %d, want 0", got)
+	}
+	record(11) // the events 1 to 10 are gone
+	if got := l.DiscardedUntil(9); got < 10 {
+		t.Errorf("for a reader that lacks the tenth event: got %d, want at least 10", got)
+	}
+	if got := l.DiscardedUntil(10); got != 0 {
+		t.Errorf("for a reader that has it: got %d, want 0", got)
+	}
+}

@@ -8,5 +8,8 @@ const (
 	maxText = 512
 	// eventOverhead is the memory of a kept event without its strings, in bytes: the struct, its place in the track,
 	// and the rounding of allocations.
-	eventOverhead = 224
+	eventOverhead = 272
+	// moveOverhead and operationOverhead are the same for the optional parts of an event.
+	moveOverhead      = 80
+	operationOverhead = 144
 )

@@ -209,6 +209,6 @@ func (m *Monitor) write(t *liveness.Transition) {
 		m.cfg.Logger.Log(m.ctx, level, "node state changed", "node", id, "event", t.Event,
 			"from", liveness.StateName(t.Before.State), "to", liveness.StateName(after.State),
 			"reason", t.Reason, "generation", after.Generation, "epoch", after.Epoch)
-		m.recordEvent(after.NodeId, "is "+liveness.StateName(after.State), t.Reason)
+		m.recordState(after, t.Reason)
 	}
 }

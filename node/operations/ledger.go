@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/story"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -225,6 +226,7 @@ func (l *ledger) recordEvent(op *metapb.Operation, what string) {
 		e := &clusterpb.Event{
 			Kind:        clusterpb.Kind_KIND_OPERATION,
 			OperationId: op.OpId,
+			Operation:   story.Summarize(op),
 			RangeId:     op.RangeId,
 			Message:     fmt.Sprintf("operation %d (%s): %s", op.OpId, operation.Describe(op), what),
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/rollout"
+	"github.com/cairndb/cairn/meta/story"
 	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -208,6 +209,7 @@ func (d *rolloutDriver) store(ctx context.Context, r *records, c *rollout.Change
 		d.cfg.Events.Record(&clusterpb.Event{
 			Kind:        clusterpb.Kind_KIND_ROLLOUT,
 			OperationId: c.Op.OpId,
+			Operation:   story.Summarize(c.Op),
 			Message:     fmt.Sprintf("operation %d (%s): %s", c.Op.OpId, operation.Describe(c.Op), c.What),
 		})
 	}

@@ -176,24 +176,28 @@ func (bk *backups) backUpIfDue(ctx context.Context, r *backupRunner) {
 
 func (bk *backups) backUp(ctx context.Context, r *backupRunner, job *backup.Job) {
 	c := bk.copy
-	record := func(format string, args ...any) {
+	began := time.Now()
+	record := func(detail clusterpb.Detail, format string, args ...any) {
 		message := fmt.Sprintf(format, args...)
 		c.host.recordEvent(c.shardName, &clusterpb.Event{
-			Kind:    clusterpb.Kind_KIND_BACKUP,
-			Epoch:   r.epoch,
-			Message: message,
+			Detail:         detail,
+			DurationMicros: time.Since(began).Microseconds(),
+			Kind:           clusterpb.Kind_KIND_BACKUP,
+			Epoch:          r.epoch,
+			Message:        message,
 		})
 	}
 	c.host.observer.OnShardBackingUp(c.id, true)
 	defer c.host.observer.OnShardBackingUp(c.id, false)
-	record("the %s backup has started", backup.KindName(job.Incremental))
+	record(clusterpb.Detail_DETAIL_BEGUN, "the %s backup has started", backup.KindName(job.Incremental))
 	err := c.group.database().(shard.Archiver).BackUp(ctx, c.shard, shard.Epoch(r.epoch), job.Incremental)
 	if err != nil {
 		sleep(ctx, backupEpochGrace)
 	}
 	bk.refresh(ctx, r)
 	if ctx.Err() != nil {
-		record("the backup was interrupted by a change of the leader, a restore or an upgrade")
+		record(clusterpb.Detail_DETAIL_FAILED,
+			"the backup was interrupted by a change of the leader, a restore or an upgrade")
 		return
 	}
 	var b *metapb.ShardBackup
@@ -201,11 +205,11 @@ func (bk *backups) backUp(ctx context.Context, r *backupRunner, job *backup.Job)
 	r.plan(func(p *backup.Planner, now time.Time) { b, failure = p.OnFinished(now, reasonOf(err)) })
 	switch {
 	case b == nil:
-		record("%s", failure)
+		record(clusterpb.Detail_DETAIL_FAILED, "%s", failure)
 	case err != nil:
-		record("the backup %s is complete, despite an error: %s", b.Name, reasonOf(err))
+		record(clusterpb.Detail_DETAIL_DONE, "the backup %s is complete, despite an error: %s", b.Name, reasonOf(err))
 	default:
-		record("the %s backup %s is complete", backup.KindName(b.Incremental), b.Name)
+		record(clusterpb.Detail_DETAIL_DONE, "the %s backup %s is complete", backup.KindName(b.Incremental), b.Name)
 	}
 }
 

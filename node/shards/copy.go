@@ -274,7 +274,11 @@ func (c *localCopy) giveUp(reason string, rest time.Duration) {
 	c.failures.retryAt = time.Now().Add(max(rest, base.RetryBackoff.After(c.failures.count+1)))
 	c.mu.Unlock()
 	if !repeated {
-		c.host.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_REFUSED, Message: reason})
+		c.host.recordEvent(c.shardName, &clusterpb.Event{
+			Kind:    clusterpb.Kind_KIND_REFUSED,
+			Detail:  clusterpb.Detail_DETAIL_COPY_STOPPED,
+			Message: reason,
+		})
 	}
 	c.onStorageEnded()
 	c.wake()

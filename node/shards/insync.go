@@ -117,9 +117,10 @@ func (set *inSyncSet) change(ctx context.Context, f leadership.Facts, step leade
 func (set *inSyncSet) recordChange(step leadership.Step) {
 	if step.Reason != "" {
 		set.copy.host.recordEvent(set.copy.shardName, &clusterpb.Event{
-			Kind:    clusterpb.Kind_KIND_IN_SYNC_CHANGED,
-			Epoch:   step.Epoch,
-			Message: step.Reason,
+			Kind:       clusterpb.Kind_KIND_IN_SYNC_CHANGED,
+			Epoch:      step.Epoch,
+			PeerNodeId: uint64(step.Subject),
+			Message:    step.Reason,
 		})
 	}
 }

@@ -71,9 +71,10 @@ func (m *member) publish(ctx context.Context, d *metapb.RangeDescriptor, l *meta
 // recordLeader records the events of a new epoch. before is the descriptor that still names the previous leader.
 func (m *member) recordLeader(before *metapb.RangeDescriptor, l *metapb.ShardLeader) {
 	c, last := m.copy, before.ShardLeader
-	record := func(kind clusterpb.Kind, message string) {
+	record := func(kind clusterpb.Kind, detail clusterpb.Detail, message string) {
 		c.host.recordEvent(c.shardName, &clusterpb.Event{
 			Kind:       kind,
+			Detail:     detail,
 			Epoch:      l.Epoch,
 			PeerNodeId: last.GetNodeId(),
 			Message:    message,
@@ -82,9 +83,14 @@ func (m *member) recordLeader(before *metapb.RangeDescriptor, l *metapb.ShardLea
 	if l.Epoch == last.GetEpoch() {
 		return
 	}
-	record(clusterpb.Kind_KIND_LEADER_CHANGED, "elected by the database: "+l.Endpoint)
+	detail := clusterpb.Detail_DETAIL_ELECTED
+	if last == nil {
+		detail = clusterpb.Detail_DETAIL_FIRST_LEADER
+	}
+	record(clusterpb.Kind_KIND_LEADER_CHANGED, detail, "elected by the database: "+l.Endpoint)
 	if last != nil && leadership.Recoveries(last.Epoch) < before.Recovery {
-		record(clusterpb.Kind_KIND_POSSIBLE_LOSS, "the shard was recovered from one copy, which may lack writes")
+		record(clusterpb.Kind_KIND_POSSIBLE_LOSS, clusterpb.Detail_DETAIL_UNSPECIFIED,
+			"the shard was recovered from one copy, which may lack writes")
 	}
 }
 

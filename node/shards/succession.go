@@ -19,7 +19,8 @@ import (
 type succession struct {
 	copy *copyState // its mu guards the other fields
 
-	failover raftgroup.Failover // the failover that ended the latest epoch, if this replica took part
+	failover    raftgroup.Failover // the failover that ended the latest epoch, if this replica took part
+	silentSince time.Time          // the start of the silence that caused that failover
 
 	// These two fields are for checkObserversReached.
 	heardTerm  uint64 // the latest term from whose leader, on another node, this process has heard
@@ -44,7 +45,7 @@ func (su *succession) onReplicaChanged(ch *raftgroup.StateChange) {
 		su.handedOver = true
 	}
 	if ch.Failover.Node != 0 {
-		su.failover = ch.Failover
+		su.failover, su.silentSince = ch.Failover, time.Now().Add(-ch.Failover.Silence)
 	} else if !su.copy.role.leads && last.GetEpoch() == leadership.Epoch(d, ch.Term) {
 		su.failover = raftgroup.Failover{} // another copy has opened the next epoch
 	}
@@ -63,33 +64,40 @@ func (su *succession) recordLeader(epoch uint64) {
 	c, before, l, afterCrashes := su.copy, su.proposed.before, su.proposed.step.Leader, su.proposed.step.AfterCrashes
 	su.proposed = nil
 	c.mu.Lock()
-	failover := su.failover
+	failover, silentSince := su.failover, su.silentSince
 	su.failover = raftgroup.Failover{}
 	c.mu.Unlock()
 	previous, cause := before.ShardLeader, ""
+	detail, outage := clusterpb.Detail_DETAIL_FAILED_OVER, time.Duration(0)
 	switch {
 	case previous == nil:
-		cause = "first leader"
+		detail, cause = clusterpb.Detail_DETAIL_FIRST_LEADER, "first leader"
 	case previous.Epoch == before.Shard.EpochFloor:
+		detail = clusterpb.Detail_DETAIL_AFTER_RESHARD
 		cause = "first leader, as a successor of " + reshard.Names(c.groupName, before.Shard.Origin.GetFrom())
 		previous = nil // the record names the leader of another shard
 	case desc.BeginsLineage(before):
-		cause = "first leader of the restored or upgraded data"
+		detail, cause = clusterpb.Detail_DETAIL_AFTER_REPLACE, "first leader of the restored or upgraded data"
 	case previous.Closed && previous.Position == nil:
-		cause = "a restore or an upgrade has gone back"
+		detail, cause = clusterpb.Detail_DETAIL_AFTER_REPLACE, "a restore or an upgrade has gone back"
 	case previous.Closed:
-		cause = "planned hand-over"
+		detail, cause = clusterpb.Detail_DETAIL_HANDED_OVER, "planned hand-over"
 	case failover.Node != 0:
-		cause = "failover: " + store.FailoverEvidence(failover)
+		detail, cause = store.FailoverDetail(failover), "failover: "+store.FailoverEvidence(failover)
+		if failover.Silence > 0 {
+			outage = time.Since(silentSince)
+		}
 	default: // the former leader's storage has failed, or this node has not seen the end of the epoch
 		cause = fmt.Sprintf("failover: the copy on %s has stopped leading; the events of that node have the reason",
 			base.NodeID(previous.NodeId))
 	}
 	c.host.recordEvent(c.shardName, &clusterpb.Event{
-		Kind:       clusterpb.Kind_KIND_LEADER_CHANGED,
-		Epoch:      l.Epoch,
-		PeerNodeId: previous.GetNodeId(),
-		Message:    cause,
+		Kind:           clusterpb.Kind_KIND_LEADER_CHANGED,
+		Epoch:          l.Epoch,
+		PeerNodeId:     previous.GetNodeId(),
+		Message:        cause,
+		Detail:         detail,
+		DurationMicros: outage.Microseconds(),
 	})
 	loss := leadership.PossibleLoss(before, l)
 	if loss == "" && c.rolledBack.Load() && previous != nil && !previous.Closed {

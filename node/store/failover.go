@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -110,6 +111,17 @@ func (s *Store) Failovers(period time.Duration) (recent []*metapb.Failover, tota
 		}
 	}
 	return recent, log.total
+}
+
+// FailoverDetail classifies a failover for its event.
+func FailoverDetail(f raftgroup.Failover) clusterpb.Detail {
+	if f.Cause == support.Refused || f.Cause == support.Restarted {
+		return clusterpb.Detail_DETAIL_PEER_DOWN
+	}
+	if f.Cause == support.Released {
+		return clusterpb.Detail_DETAIL_FAILED_OVER
+	}
+	return clusterpb.Detail_DETAIL_PEER_SILENT
 }
 
 // FailoverEvidence tells an operator what was observed, for how long, and why the followers stopped waiting.

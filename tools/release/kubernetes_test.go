@@ -215,7 +215,7 @@ func (s *shop) drain() {
 	drain := s.block(s.page, "kubectl drain")
 	s.run("kubectl delete pod app") // kubectl drain refuses a pod without a controller
 	s.afterFailover("MACHINE=" + primary.Spec.NodeName + "\n" + drain)
-	events := s.run("kubectl exec " + s.primary().Name + " -- cairn events")
+	events := s.run("kubectl exec " + s.primary().Name + " -- cairn events --all")
 	if !strings.Contains(events, "hand-over") {
 		s.t.Errorf("the drain has caused no hand-over:\n%s", events)
 	}

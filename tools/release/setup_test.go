@@ -353,7 +353,7 @@ func (l *lan) checkNoSecrets(all []*machine) {
 	secrets := all[0].run("sed -n 's/^\\(password\\|passphrase\\): //p' /etc/cairn/recovery.txt")
 	for _, m := range all {
 		visible := m.run(`journalctl; ps axww; cat /root/out /root/err /etc/cairn/*.yaml 2>&1 || true
-			cat /var/lib/cairn-postgres/0/server.log; cairn export; cairn events; cairn config get pg
+			cat /var/lib/cairn-postgres/0/server.log; cairn export; cairn events --all; cairn config get pg
 			find /var/lib/cairn -type f ! -size +20M -exec cat {} +`)
 		for _, secret := range append(strings.Fields(secrets), s3Pass) {
 			if strings.Contains(visible, secret) {

@@ -125,7 +125,8 @@ func TestSetupValkey(t *testing.T) {
 	must(t, checkOutput(first.shell("cairn export | cairn apply -f - --dry-run"), "no change"))
 	first.run("cairn setup --print-join 2>&1 | grep -c . | grep -x 1")
 	first.retry("cairn status | grep 'No problems found'")
-	if strings.Contains(first.run("journalctl; ps axww; cat /etc/cairn/*.yaml; cairn export; cairn events"), password) {
+	const showAll = "journalctl; ps axww; cat /etc/cairn/*.yaml; cairn export; cairn events --all"
+	if strings.Contains(first.run(showAll), password) {
 		t.Error("the password is visible")
 	}
 

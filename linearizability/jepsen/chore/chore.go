@@ -127,7 +127,7 @@ func readOnlyCommands(c *cluster.Cluster, r *base.Rand) []string {
 	lines := []string{
 		"status --ranges", "node ls", "node matrix", "node safe-to-stop " + node, "keyspace ls", "range ls",
 		fmt.Sprint("range show ", ownRange), fmt.Sprint("range why ", ownRange), "op ls --all", "events --limit 50",
-		"events --node " + node, "policy show", "what-if --stop " + node, "what-if --drain " + node,
+		"events --all --node " + node, "policy show", "what-if --stop " + node, "what-if --drain " + node,
 		"what-if replicas=3",
 		"upgrade status", "config ls", "debug check", "debug records", "debug metrics", "shard-group ls",
 	}

@@ -240,9 +240,10 @@ func (f *Facts) otherCopies() []*metapb.Replica {
 
 // setChange collects the parts of one Change step.
 type setChange struct {
-	facts   Facts
-	after   *metapb.RangeDescriptor // a private copy of the descriptor, with the changes so far
-	reasons []string
+	facts    Facts
+	after    *metapb.RangeDescriptor // a private copy of the descriptor, with the changes so far
+	reasons  []string
+	subjects []base.NodeID // the nodes whose copies the reasons name
 }
 
 func newSetChange(f Facts) *setChange { return &setChange{facts: f, after: desc.Clone(f.Descriptor)} }
@@ -252,6 +253,7 @@ func (s *setChange) move(r *metapb.Replica, to metapb.SyncState, event string) {
 	desc.Replica(s.after, idOf(r)).Sync = to
 	if event != "" {
 		s.reasons = append(s.reasons, fmt.Sprintf("the copy on %s %s", base.NodeID(r.NodeId), event))
+		s.subjects = append(s.subjects, base.NodeID(r.NodeId))
 	}
 }
 
@@ -314,6 +316,9 @@ func (s *setChange) step(epoch uint64) Step {
 		change.MinCopies = &n
 	}
 	step := Step{Action: Change, Epoch: epoch, Change: change, Reason: strings.Join(s.reasons, "; ")}
+	if len(s.subjects) == 1 && len(s.reasons) == 1 {
+		step.Subject = s.subjects[0]
+	}
 	for i, r := range s.after.Replicas {
 		if proto.Equal(r, before.Replicas[i]) {
 			continue

@@ -123,6 +123,8 @@ type Step struct {
 	Descriptor *metapb.RangeDescriptor // only in a Promote step
 	// AfterCrashes is set in a Propose step whose leader may lack even writes that a majority had received (async.go).
 	AfterCrashes bool
+	// Subject is the node whose copy enters or leaves the in-sync set, if Reason is about nothing else.
+	Subject base.NodeID
 }
 
 // Copy is the state machine of a local copy. The zero value is ready for use. It is not safe for concurrent use.

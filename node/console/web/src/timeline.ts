@@ -1,4 +1,4 @@
-import type { Entries, Event, Frame } from './view'
+import type { Entries, Event, Frame, Story } from './view'
 
 /** SPAN is how far the time line reaches back, in milliseconds. */
 export const SPAN = 3_600_000
@@ -48,6 +48,17 @@ export class Timeline {
 
   get<K extends keyof Entries>(kind: K, id?: number | string) {
     return this.entries.get(id === undefined ? kind : `${kind}/${id}`) as Entries[K] | undefined
+  }
+
+  /**
+   * stories returns the stories with their ids, oldest first, as they were known at the moment of the last seek. The node
+   * tells none while no page is open, so the others appear as they are known now.
+   */
+  stories() {
+    const pick = (entries: Map<string, unknown>) => [...entries].filter(([key]) => key.startsWith('story/')) as [string, Story][]
+    const byId = new Map(pick(this.latest).filter(([, s]) => s.time))
+    for (const [id, s] of pick(this.entries)) if (byId.has(id) || !s.time) byId.set(id, s)
+    return [...byId].map(([id, s]) => ({ id, ...s })).sort((a, b) => (a.time || Number.MAX_VALUE) - (b.time || Number.MAX_VALUE))
   }
 
   /** series returns the values of an entry up to the current moment, each with the time at which it was set. */

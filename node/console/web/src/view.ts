@@ -105,6 +105,19 @@ export interface Event {
   text: string
 }
 
+/** Story is one cause with its consequences. The node folds the events into stories. */
+export interface Story {
+  /** time is that of the first step, or 0 for a present problem. */
+  time: number
+  topic: string
+  text: string
+  ongoing?: boolean
+  warning?: boolean
+  /** steps lacks the middle if there are many. */
+  steps?: Event[]
+  stepCount: number
+}
+
 export interface Frame {
   time: number
   whole?: boolean

@@ -102,6 +102,7 @@ export function hostileCluster() {
       'range/100': { keyspace: MARKUP, shard: 0, voters: [1], leader: 1, violates: MARKUP, stuck: MARKUP },
       'operation/1': { title: MARKUP, kind: 'drain', state: 'running', nodes: [1], created: time, changed: time, waiting: MARKUP, total: 1, left: 1 },
       [`document/${MARKUP}`]: { latest: 1, stable: 1, previous: 0 },
+      'story/1/1': { time, topic: MARKUP, text: MARKUP, stepCount: 1, steps: [{ id: '1/1', time, node: 1, kind: 'refused', text: MARKUP }] },
     },
     events: [{ id: '1/1', time, node: 1, kind: 'refused', group: MARKUP, shard: 0, text: MARKUP }],
   }]

@@ -30,6 +30,7 @@ describe('generated views', () => {
       await page.keyboard.press('2')
       await shows(page, '1.1.0 on db7')
       await page.keyboard.press('6')
+      await page.getByRole('checkbox', { name: 'Every single event' }).check()
       await shows(page, '99,800 events came too fast')
     })
   })

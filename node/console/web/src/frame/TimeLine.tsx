@@ -1,7 +1,7 @@
 import { useMemo } from 'preact/hooks'
 import { cluster, nodeName } from '../cluster'
 import { clock } from '../format'
-import { markOf, step } from '../pages/Events'
+import { markOf, markOfStory, showsAll, step } from '../pages/Events'
 import { isPast, moment, now, setParams, state } from '../state'
 import { SPAN } from '../timeline'
 
@@ -15,7 +15,8 @@ export function TimeLine() {
   const end = now()
   const span = Math.max(SHORTEST, Math.min(SPAN, end - start))
   const tick = (time: number) => Math.round(((time - end + span) / span) * TICKS)
-  const ticks = useMemo(() => Map.groupBy(events, markOf), [events])
+  const eventTicks = useMemo(() => Map.groupBy(events, markOf), [events])
+  const ticks: Map<string, { time: number }[]> = showsAll() ? eventTicks : Map.groupBy(state.timeline.stories().filter(s => s.time), markOfStory)
   const seek = (seconds: number) => setParams({ t: seconds < 0 ? `${Math.round(Math.max(start, end + seconds * 1000))}` : '' })
   return (
     <footer class={isPast() ? 'was' : ''}>

@@ -7,7 +7,7 @@ import { Linked, named, nodeList } from '../parts/text'
 import { across, bandAt, formatKey, layOut, paint, rateAt, type Layout, type Load } from '../picture/bands'
 import { isPast, moment, now, param, state } from '../state'
 import type { Event } from '../view'
-import { describe, Story } from './Events'
+import { describe, EventLog } from './Events'
 
 const PERIODS = { '10m': '10 min', '60m': '1 hour' }
 const MOST_LABELS = 18
@@ -39,7 +39,7 @@ export function KeyLoad({ groups }: { groups: string[] }) {
           : <Bands group={group} layout={layout} changes={state.timeline.events.filter(e => isChange(e) && e.time >= layout.from && e.time <= layout.until)} />}
         {silent.length > 0 && <p class="foot"><Linked text={`The picture lacks the load of ${nodeList(silent)}, which did not answer.`} /></p>}
       </section>
-      <Story title="Splits and merges" about={isChange} />
+      <EventLog title="Splits and merges" about={isChange} />
     </>
   )
 }

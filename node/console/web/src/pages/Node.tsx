@@ -12,7 +12,7 @@ import { decommission, drain, uncordon } from '../plans'
 import { brokenLinks, outlook, slowness } from '../health'
 import { href, isPast, moment, state } from '../state'
 import { SPAN } from '../timeline'
-import { Story } from './Events'
+import { EventLog } from './Events'
 import { Progress } from './Operations'
 
 const MEASURES = { sync: 'Disk sync, 99th percentile', late: 'Timers late, at most', trip: 'Round trip to other nodes' } as const
@@ -40,7 +40,7 @@ export function NodePage({ name }: { name: string }) {
           </p>
         </section>
       </div>
-      <Story about={e => e.node === node.id || e.peer === node.id} />
+      <EventLog about={e => e.node === node.id || e.peer === node.id} />
     </Page>
   )
 }

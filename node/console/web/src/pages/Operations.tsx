@@ -9,7 +9,7 @@ import { Picture } from '../picture/Picture'
 import { neighbours } from '../picture/rows'
 import { cancel, pause, resume } from '../plans'
 import { href, moment, state } from '../state'
-import { Story } from './Events'
+import { EventLog } from './Events'
 import { Stages, participants } from './Stages'
 
 const MOST_ITEMS = 6
@@ -90,7 +90,7 @@ export function OperationPage({ id }: { id: string }) {
       </div>
       {op.rollout ? <Stages op={op} rollout={op.rollout} /> : <div class="two">{op.total > 0 && <BurnDown op={op} />}{op.active && <Waits op={op} />}</div>}
       <Picture rows={neighbours(op.nodes ?? [])} kind={mainKind()} />
-      <Story about={e => e.operation === op.id} />
+      <EventLog about={e => e.operation === op.id} />
     </Page>
   )
 }

@@ -8,7 +8,7 @@ import { shownRows } from '../picture/rows'
 import { ProblemItem } from '../problems'
 import { href, isPast, param } from '../state'
 import { Database, databaseOf } from './Database'
-import { Story } from './Events'
+import { RecentStories } from './Events'
 import { Load } from './Load'
 import { Progress } from './Operations'
 
@@ -62,7 +62,7 @@ export function Overview() {
       {shards.length === 0 && !info?.partial && !isPast() && total === 0 && <NextSteps missing={3 - nodes.length} address={nodes[0]?.address} />}
       {databases.slice(0, MOST_DATABASES).map(range => <Database key={range.id} range={range} />)}
       {databases.length > MOST_DATABASES && <p class="foot"><a href={href('shards')}>{count(databases.length - MOST_DATABASES, 'more shard')}</a></p>}
-      <div class="two lead"><Story title="Recent events" about={e => e.kind !== 'called' /* audited calls would crowd out their results */} /><Load /></div>
+      <div class="two lead"><RecentStories /><Load /></div>
     </Page>
   )
 }

@@ -7,7 +7,7 @@ import { Linked, nodeList, verb } from '../parts/text'
 import { href, idsParam, isPast, moment, param, setParams, state, toggleId } from '../state'
 import type { Event } from '../view'
 import { Backups, Connect, databaseOf, Drills, lagOf, Standbys, useShardStatus, type Cut, type ShardStatus } from './Database'
-import { Story } from './Events'
+import { EventLog } from './Events'
 import { Sieve } from './Sieve'
 
 const involves = (e: Event, name: string) => [e.shard, ...(e.related ?? [])].some(id => `${e.group}/${id}` === name)
@@ -22,7 +22,7 @@ export function ShardPage({ name }: { name: string }) {
   return (
     <Page title={name} headline={`${name} ${verb('has')} ended in a ${cut.kind === 'shard_split' ? 'split' : 'merge'}.`} command={`cairn events --shard ${name}`}>
       <p>Its keys belong to <a href={href('shards', { q: `${cut.group}/` })}>other shards of {cut.group}</a>.</p>
-      <Story about={e => involves(e, name)} />
+      <EventLog about={e => involves(e, name)} />
     </Page>
   )
 }
@@ -55,7 +55,7 @@ function Details({ range }: { range: Range }) {
           {databaseOf(range) && <Drills range={range} />}
           {range.span && status && <Splits group={range.keyspace} status={status} />}
           <IfStopped range={range} leader={databaseOf(range)?.leader ?? 'leader'} />
-          <Story about={e => (e.shard === undefined ? e.range === range.id : involves(e, range.name))} />
+          <EventLog about={e => (e.shard === undefined ? e.range === range.id : involves(e, range.name))} />
         </div>
       </div>
     </Page>
