@@ -90,7 +90,8 @@ func (f *folder) takeReshard(e *clusterpb.Event) {
 	key := subject{aspect: similarEvents, text: e.Kind.String() + e.Group}
 	d := f.batch(key, e, aftermath, func(d *draft) Story {
 		cuts := take(d.steps, func(step *clusterpb.Event) bool { return step.Kind != e.Kind })
-		s := Story{Topic: TopicShards, Text: cuts[len(cuts)-1].Message}
+		latest := cuts[len(cuts)-1]
+		s := Story{Topic: TopicShards, Text: partOf(latest).String() + ": " + latest.Message}
 		if len(cuts) > 1 {
 			noun := "split"
 			if e.Kind == clusterpb.Kind_KIND_SHARD_MERGED {

@@ -41,7 +41,7 @@ func TestSplitAndMergeCommands(t *testing.T) {
 		{"shard why orders/2", `(?s)^shard +orders/2,.*span +from m to the end.*created by.*size and load`},
 		{"range show orders/4", `(?s)orders/4.*exit 0`},
 		{"events --all --shard orders/0", `shard-split +orders/0 .*orders/1 and orders/2`},
-		{"events --shard orders/0", `\d splits in orders; the latest: split orders/`},
+		{"events --shard orders/0", `2 splits in orders; the latest: orders/1: split at .* into orders/3 and orders/4`},
 		{"shard transfer orders/4 --to db2", "of orders/4 from db1 to db2"},
 		{"policy set --shard orders/4 leaders=~zone=a --dry-run", "exit 0"},
 		{"shard pause orders/4", "orders/4 is paused"},
