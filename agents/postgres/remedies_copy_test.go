@@ -3,6 +3,7 @@
 package postgres_test
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"strings"
@@ -35,6 +36,25 @@ var copyCases = []warningCase{
 			})
 			w.Run(reloadCommand)
 			c.Must(rig.Contains(s.Read(hbaFile), rule))
+		}
+	}},
+	// An editor that saves in place truncates the file, and then writes through the same descriptor.
+	{"rules-absent", "pg_hba.conf is empty or missing", func(c *cluster, p, _ *machine) (*machine, remedy) {
+		rules := p.Read(hbaFile) + "hostssl all editor all reject\n"
+		editor, err := os.OpenFile(p.Path(hbaFile), os.O_WRONLY|os.O_TRUNC, 0)
+		c.Must(err)
+		return p, func(w rig.Warning) {
+			w.Do("write your rules", func() {
+				_, err := editor.WriteString(rules)
+				c.Must(errors.Join(err, editor.Close()))
+			})
+			c.Must(rig.Contains(p.Read(hbaFile), rules))
+		}
+	}},
+	{"rules-absent", "pg_hba.conf is empty or missing", func(c *cluster, _, s *machine) (*machine, remedy) {
+		c.Must(os.Rename(s.Path(hbaFile), s.Path("pg_hba.conf~")))
+		return s, func(w rig.Warning) {
+			w.Do("write your rules", func() { c.Must(os.Link(s.Path("pg_hba.conf~"), s.Path(hbaFile))) })
 		}
 	}},
 	{"stamp", "cannot update the stamp", func(c *cluster, p, s *machine) (*machine, remedy) {

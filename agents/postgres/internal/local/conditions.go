@@ -40,6 +40,7 @@ const (
 	TopicDelay            health.Topic = "delay"
 	TopicResumed          health.Topic = "resumed"
 	TopicRules            health.Topic = "rules"
+	TopicRulesAbsent      health.Topic = "rules-absent"
 	TopicStopped          health.Topic = "process-stopped"
 	TopicMissingSlots     health.Topic = "missing-slots"
 	TopicShortfalls       health.Topic = "shortfalls"        // what else the shard would lose if this standby took over
@@ -60,7 +61,7 @@ const (
 var riskTopics = []health.Topic{
 	TopicDisk, TopicSettings, TopicUnreadable, TopicPassword, TopicArchive, TopicPeers, TopicDifferences, TopicStopped,
 	TopicVirtualIP, TopicVirtualIPSetup, TopicHook, TopicRetention, TopicSubscriptions, TopicUnchecked, TopicLoopback,
-	TopicCertificate, TopicWALDirectory, TopicDamage, TopicNames, TopicPrimaryDatabases,
+	TopicCertificate, TopicWALDirectory, TopicDamage, TopicNames, TopicPrimaryDatabases, TopicRulesAbsent,
 }
 
 // Notify makes Cairn read the copy's status soon.

@@ -160,6 +160,9 @@ func (in *Instance) Parameters(r Role, st durable.State) map[string]string {
 
 // writeHBA puts the agent's rules and those of Settings at the top of pg_hba.conf. An empty path means the file in the
 // data directory. in.files is held.
+//
+// It leaves an empty or missing file alone while the server runs, because another program may be writing it. The server
+// keeps its rules meanwhile, even through a reload, but would give them up for a file with only the agent's block.
 func (in *Instance) writeHBA(path string) (changed bool, err error) {
 	path = cmp.Or(path, in.server.Path("pg_hba.conf"))
 	old, err := os.ReadFile(path)
@@ -172,10 +175,23 @@ func (in *Instance) writeHBA(path string) (changed bool, err error) {
 		in.WarnOfEvent(TopicRules, "reverted a change of pg_hba.conf in the agent's block: "+
 			"add the rule to pg_hba in the declaration, or to pg_hba in the agent's file, whose rules come last")
 	}
-	withRules := func(old string) string { return rules + hbaBlock.ReplaceAllString(old, "") }
+	isAbsent := false
+	withRules := func(old string) string {
+		isAbsent = strings.TrimSpace(old) == "" && in.server.Running()
+		if isAbsent {
+			return old
+		}
+		return rules + hbaBlock.ReplaceAllString(old, "")
+	}
 	if withRules(string(old)) != string(old) {
 		changed, err = conf.EditFile(path, true /* urgent */, withRules)
 	}
+	if isAbsent {
+		in.warnings.Setf(TopicRulesAbsent, "%s is empty or missing, so the server keeps its former rules only until "+
+			"it restarts: write your rules to that file, or a comment if you have none", path)
+		return false, err
+	}
+	in.warnings.Clear(TopicRulesAbsent)
 	if err == nil {
 		in.writtenRules = rules
 	}
