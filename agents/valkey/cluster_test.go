@@ -167,6 +167,28 @@ func TestClusterRefusesFirstSnapshotWithForeignKeys(t *testing.T) {
 	c.AwaitOutput("shard show valkey/0", "but the shard owns 0-8191")
 }
 
+func TestClusterRefusesParametersThatLetAllServersFork(t *testing.T) {
+	c := newCluster(t, 1)
+	c.start()
+	try := func(parameters string) error {
+		return c.applySharded(2, "{cluster: true, parameters: {"+parameters+"}}", "--dry-run")
+	}
+	c.Await("the agent's review", func() error { return rig.Contains(fmt.Sprint(try("databases: 2")), "database 0") })
+	const accepted = "the cluster differs"
+	for parameters, want := range map[string]string{
+		`appendonly: "yes"`:                            accepted,
+		`save: "", auto-aof-rewrite-percentage: 0`:     accepted,
+		`save: "", stop-writes-on-bgsave-error: "yes"`: accepted,
+		`save: "60 1"`:                                 "parameters.save: all servers",
+		`auto-aof-rewrite-percentage: 50`:              "parameters.auto-aof-rewrite-percentage: all servers",
+		`stop-writes-on-bgsave-error: "yes"`:           "parameters.stop-writes-on-bgsave-error: it needs",
+	} {
+		if err := try(parameters); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: got %v, want %q", parameters, err, want)
+		}
+	}
+}
+
 // cairn setup turns the append-only file on, and the files of all shards double at the same moment.
 func TestClusterRewritesOneFileAtATime(t *testing.T) {
 	const shards = 4

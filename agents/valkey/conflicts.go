@@ -52,6 +52,15 @@ func (s *settings) conflicts() (found []shard.Remark) {
 		refuse("maxmemory-policy", "a cache would fill all memory, and leave no room for a repair: "+
 			"also set maxmemory, which applies to each shard")
 	}
+	const forksAtOnce = "all servers of a machine would fork at once, which can stop the writes"
+	if _, isSet := s.parameters["save"]; s.Cluster && isSet && p.parameters["save"] != "" {
+		refuse("save", `%s: remove it, so that they save in turn, or set it to ""`, forksAtOnce)
+	} else if s.Cluster && !isSet { // merge has left Valkey's own save points in force
+		refuse("stop-writes-on-bgsave-error", "it needs save points, with which %s: remove it", forksAtOnce)
+	}
+	if s.Cluster && p.number(rewriteTrigger) != 0 {
+		refuse(rewriteTrigger, "%s: remove it, so that they rewrite in turn, or set it to 0", forksAtOnce)
+	}
 	if s.sharesMemory() && strings.HasSuffix(p.parameters["maxmemory-clients"], "%") {
 		refuse("maxmemory-clients", "a share of maxmemory would shrink as the machine fills: state a size")
 	}

@@ -10,9 +10,9 @@ import (
 )
 
 // The shards of a cluster get equal shares of the writes, so their servers reach a save point in the same second.
-// Dozens of children at once can keep a machine from renewing its leases. So unless the operator has set the parameter
-// save, the servers have no save points, and the agent lets one after the other save. Their append-only files grow
-// alike too, so the same holds for the rewrites and the parameter auto-aof-rewrite-percentage.
+// Dozens of children at once can keep a machine from renewing its leases. So the servers have no save points, and the
+// agent lets one after the other save. Their append-only files grow alike too, so the same holds for the rewrites. The
+// operator can only turn either off; see settings.conflicts.
 
 // rewriteTrigger is the parameter that makes a server start its own rewrites.
 const rewriteTrigger = "auto-aof-rewrite-percentage"
