@@ -356,3 +356,26 @@ func TestRestoreAfterAllCopiesLostTheirData(t *testing.T) {
 	c.Cairn("shard", "restore", "pg/0", "--latest")
 	c.awaitRows("a")
 }
+
+// Commands do not report the newest segment, so a gap looks like the end of the archive.
+func TestLatestWithoutDataNeedsConsentIfEndOfArchiveIsUnknown(t *testing.T) {
+	c, m := startAlone(t, withCommands)
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
+	var segments []string
+	for _, row := range []string{"a", "b", "c"} {
+		segments = append(segments,
+			m.exec("insert into t values ('"+row+"')", "select pg_walfile_name(pg_current_wal_lsn())"))
+		m.archiveAll()
+	}
+	m.Kill()
+	c.Must(os.RemoveAll(m.Path("pg/0/data")))
+	c.Must(os.Remove(filepath.Join(c.repository(), segments[1])))
+	m.start()
+	const consent = "--option assume-complete=true"
+	c.AwaitOutput("shard restore pg/0 --to-time "+present()+" --dry-run", "would start")
+	c.wantRefusal("shard restore pg/0 --latest", consent)
+	c.MayLose("b", "c")
+	c.AwaitOutput("shard restore pg/0 --latest --dry-run "+consent, "Warning: the replay ends at the first missing")
+	c.Cairn(strings.Fields("shard restore pg/0 --latest --wait " + consent)...)
+	m.awaitValue(sqlAllRows, "a")
+}

@@ -36,7 +36,7 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 		if err := r.makePlan(ctx, 0 /* flushed */); err != nil {
 			return nil, err
 		}
-		if err := errors.Join(r.checkTargetIsPast(ctx), r.checkArchiver()); err != nil {
+		if err := errors.Join(r.checkTargetIsPast(ctx), r.checkArchiver(), r.checkEndIsKnown()); err != nil {
 			return nil, err
 		}
 	}
@@ -50,6 +50,9 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 	}
 	notes = []string{fmt.Sprintf("Each copy restores backup %s from %s, and replays the WAL up to %s.",
 		r.plan.Backup, origin, r.target)}
+	if r.step.isSource() && r.isEndUnknown() {
+		notes = append(notes, "Warning: the replay ends at the first missing segment, even if the archive has more.")
+	}
 	if r.skipped != "" {
 		notes = append(notes, fmt.Sprintf("The newest backup, %s, is damaged, and is not used.", r.skipped))
 	}
@@ -155,6 +158,22 @@ func (r *restore) checkArchiver() error {
 			failure)
 	}
 	return nil
+}
+
+// checkEndIsKnown refuses --latest if a gap would pass for the end of the archive, unless the operator accepts that.
+func (r *restore) checkEndIsKnown() error {
+	if !r.isEndUnknown() || r.target.assumeComplete {
+		return nil
+	}
+	return fmt.Errorf("the restore cannot tell a gap from the end of the archive, because the backup tool does not "+
+		"report the newest segment of timeline %d, and there is no present data to compare with: use --to-time or "+
+		"--to-lsn, or check that no segment is missing since backup %s, and add --option %s=true",
+		r.plan.Timeline, r.plan.Backup, assumeCompleteOption)
+}
+
+// isEndUnknown reports whether the target is --latest, and neither the repository nor this copy shows where that is.
+func (r *restore) isEndUnknown() bool {
+	return r.target.isLatest() && r.plan.NewestSegment == "" && (!r.plan.InPlace || !r.hasShardData())
 }
 
 func (r *restore) primaryPosition(ctx context.Context) (shard.Position, error) {

@@ -45,14 +45,18 @@ const (
 	allowDamageOption = "allow-damage"
 )
 
+// assumeCompleteOption accepts a result of --latest that may end at a gap; see checkEndIsKnown.
+const assumeCompleteOption = "assume-complete"
+
 // restoreTarget is the point at which the replay stops. The zero value is the end of the archive.
 type restoreTarget struct {
 	time time.Time // commits up to and including this time are replayed
 	lsn  uint64    // records that start before this LSN are replayed
 
-	timeline    shard.Epoch // see timelineOption; usually 0
-	backup      string      // see backupOption; usually empty
-	allowDamage bool
+	timeline       shard.Epoch // see timelineOption; usually 0
+	backup         string      // see backupOption; usually empty
+	allowDamage    bool
+	assumeComplete bool
 }
 
 // restoreFacts are the input of planRestore.
@@ -102,11 +106,13 @@ func parseRestoreOptions(options map[string]string) (target restoreTarget, takeO
 			target.backup = value
 		case allowDamageOption:
 			target.allowDamage, err = parseSwitch(value)
+		case assumeCompleteOption:
+			target.assumeComplete, err = parseSwitch(value)
 		case takeOverOption:
 			takeOver, err = parseSwitch(value)
 		default:
-			err = fmt.Errorf("unknown option (valid options: %s, %s, %s, %s)",
-				allowDamageOption, backupOption, takeOverOption, timelineOption)
+			err = fmt.Errorf("unknown option (valid options: %s, %s, %s, %s, %s)",
+				allowDamageOption, assumeCompleteOption, backupOption, takeOverOption, timelineOption)
 		}
 		if err != nil {
 			return target, false, fmt.Errorf("%s: %w", name, err)
