@@ -41,7 +41,8 @@ import "context"
 // docs/reference/modes.md lists the features of each mode, and package shardtest checks this contract.
 type Raft interface {
 	// Start runs a member of a shard on this node. If the node has that member already, Start ignores m.Mode, restarts
-	// the member if it has failed, and adopts m.Peers and m.Notify. Cairn repeats Start whenever a peer changes.
+	// the member if it has failed, and adopts m.Peers, m.Paused and m.Notify. Cairn repeats Start whenever a peer
+	// or the pause changes.
 	//
 	// Otherwise Start creates the member as m.Mode demands, and returns when Status would report it even after a crash.
 	// It waits for neither a leader nor the data. It fails if the node has another member of the shard, unless the mode
@@ -91,6 +92,9 @@ type RaftMember struct {
 	// Raft's log, which cannot be corrected while a majority is unreachable. Peers may lack a member that is still in
 	// the configuration, so fall back to its last known address.
 	Peers []Peer
+	// Paused reports that an operator has paused the shard. If the member is a separate server, neither start nor
+	// repair that server until the pause ends, despite rule 1. A member that runs inside your process ignores Paused.
+	Paused bool
 	// Notify makes Cairn read the member's status soon. It does not block, and may be called at any time.
 	Notify func()
 }

@@ -40,7 +40,7 @@ func (s *server) watchAddresses(ctx context.Context) error {
 				patience = recoveryInterval
 			}
 		})
-		if time.Since(since) < patience {
+		if time.Since(since) < patience || s.currentMembership().Paused {
 			continue
 		}
 		if moved := s.findMovedPeers(ctx); len(moved) > 0 {

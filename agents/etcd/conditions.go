@@ -111,7 +111,7 @@ func (s *server) onSilence(etcd *process.Process) (err error) {
 				Remedy: "check its disk, and " + s.path("etcd.log"),
 			}}
 		}
-		if s.outage.idlePolls >= maxIdlePolls {
+		if s.outage.idlePolls >= maxIdlePolls && !s.membership.Paused {
 			err = errHung
 		}
 	})

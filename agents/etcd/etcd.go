@@ -88,7 +88,7 @@ func (s *Storage) Start(_ context.Context, m shard.RaftMember) error {
 		return err
 	case former == nil:
 	case former.currentMembership().Identity == m.Identity:
-		return former.adopt(m.Peers, m.Notify)
+		return former.adopt(m)
 	case m.Mode != shard.Recover:
 		return fmt.Errorf("%s has the data of another member", former.dir)
 	default:
@@ -100,6 +100,7 @@ func (s *Storage) Start(_ context.Context, m shard.RaftMember) error {
 		Voters:   m.Voters,
 		Peers:    m.Peers,
 		Listen:   s.cfg.Listen,
+		Paused:   m.Paused,
 	})
 	if err != nil {
 		return err

@@ -31,6 +31,7 @@ type membership struct {
 	Listen        string       // Config.Listen when the member was created, or last took a new address
 	EtcdID        uint64       // the owner of the member's log, once that exists
 	Lost          string       // why the member must not run again although it has its log, or ""
+	Paused        bool         // see shard.RaftMember.Paused
 }
 
 // etcdMember is a member as etcd lists it at the path /members of a peer URL.

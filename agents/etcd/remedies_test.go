@@ -59,6 +59,20 @@ var warningCases = []warningCase{
 		m.restart("program: /bin/false")
 		m.AwaitWarning("etcd has stopped").Do("exit status 1", func() { m.restart("") })
 	}},
+	{"failed", func(c *setUp, m *machine) {
+		starts := func() int { return strings.Count(m.Read("etcd/agent.log"), "starting etcd") }
+		before := starts()
+		c.Cairn("shard", "pause", "kv/0")
+		c.Await("the pause", func() error { return rig.Contains(m.Read("etcd/0/member.json"), `"Paused":true`) })
+		m.Signal(rig.Server, syscall.SIGKILL)
+		m.AwaitWarning("the shard is paused")
+		m.restart("")
+		w := m.AwaitWarning("etcd is stopped, and the shard is paused")
+		if got := starts(); got != before {
+			c.Errorf("got %d starts of etcd, want the %d from before the pause", got, before)
+		}
+		w.Run(`cairn shard resume kv/0`)
+	}},
 	{"write", func(c *setUp, m *machine) {
 		data := m.Path("etcd/0/data")
 		c.Must(os.Chmod(data, 0o500))

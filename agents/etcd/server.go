@@ -72,6 +72,10 @@ func (s *server) start() {
 	})
 	wg.Go(func() {
 		for ; ctx.Err() == nil; pause(ctx, retryInterval) {
+			if s.currentMembership().Paused { // the operator may be working on the files
+				s.onObstacle(fmt.Errorf("etcd is stopped, and the shard is paused: run cairn shard resume %s", s.name))
+				continue
+			}
 			if s.inspect(false /* isRunning */) != "" || s.launcher.Delay() > 0 {
 				continue
 			}
@@ -230,12 +234,15 @@ func stateOf(own *clientv3.StatusResponse) string {
 }
 
 // adopt takes over the arguments of a repeated Start.
-func (s *server) adopt(peers []shard.Peer, notify func()) error {
-	s.update(func(*shard.RaftStatus) { s.notify = notify })
-	if slices.Equal(peers, s.currentMembership().Peers) {
+func (s *server) adopt(args shard.RaftMember) error {
+	s.update(func(*shard.RaftStatus) { s.notify = args.Notify })
+	if m := s.currentMembership(); slices.Equal(args.Peers, m.Peers) && args.Paused == m.Paused {
 		return nil
 	}
-	return s.store(func(m *membership) { m.setPeers(peers) })
+	return s.store(func(m *membership) {
+		m.setPeers(args.Peers)
+		m.Paused = args.Paused
+	})
 }
 
 func (s *server) currentMembership() membership {

@@ -1966,6 +1966,7 @@ type StartMemberRequest struct {
 	Mode          StartMode              `protobuf:"varint,2,opt,name=mode,proto3,enum=cairn.agent.v1.StartMode" json:"mode,omitempty"`
 	Voters        []*Peer                `protobuf:"bytes,3,rep,name=voters,proto3" json:"voters,omitempty"`
 	Peers         []*Peer                `protobuf:"bytes,4,rep,name=peers,proto3" json:"peers,omitempty"`
+	Paused        bool                   `protobuf:"varint,5,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2026,6 +2027,13 @@ func (x *StartMemberRequest) GetPeers() []*Peer {
 		return x.Peers
 	}
 	return nil
+}
+
+func (x *StartMemberRequest) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
 }
 
 type StartMemberResponse struct {
@@ -5731,12 +5739,13 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06member\x18\x03 \x01(\x04R\x06member\":\n" +
 	"\x04Peer\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\x04R\x06member\x12\x1a\n" +
-	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\xd3\x01\n" +
+	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\xeb\x01\n" +
 	"\x12StartMemberRequest\x124\n" +
 	"\bidentity\x18\x01 \x01(\v2\x18.cairn.agent.v1.IdentityR\bidentity\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.cairn.agent.v1.StartModeR\x04mode\x12,\n" +
 	"\x06voters\x18\x03 \x03(\v2\x14.cairn.agent.v1.PeerR\x06voters\x12*\n" +
-	"\x05peers\x18\x04 \x03(\v2\x14.cairn.agent.v1.PeerR\x05peers\"\x15\n" +
+	"\x05peers\x18\x04 \x03(\v2\x14.cairn.agent.v1.PeerR\x05peers\x12\x16\n" +
+	"\x06paused\x18\x05 \x01(\bR\x06paused\"\x15\n" +
 	"\x13StartMemberResponse\"S\n" +
 	"\x11AddLearnerRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +

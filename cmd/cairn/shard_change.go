@@ -17,7 +17,7 @@ func newShardPause(e cli.Env) *cobra.Command {
 and drains wait for it.
 
 There is no failover either: if the leader stops, the shard is unavailable until that copy returns, or you run
-cairn shard resume.`,
+cairn shard resume. Only a database that elects its own leaders, such as etcd, still fails over.`,
 		Example: `  cairn shard pause orders/112`,
 	})
 }

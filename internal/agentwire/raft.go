@@ -26,6 +26,7 @@ func EncodeRaftMember(m shard.RaftMember) *agentpb.StartMemberRequest {
 		Mode:     agentpb.StartMode(m.Mode),
 		Voters:   ConvertAll(m.Voters, EncodePeer),
 		Peers:    ConvertAll(m.Peers, EncodePeer),
+		Paused:   m.Paused,
 	}
 }
 
@@ -36,6 +37,7 @@ func DecodeRaftMember(m *agentpb.StartMemberRequest) shard.RaftMember {
 		Mode:     shard.StartMode(m.GetMode()),
 		Voters:   ConvertAll(m.GetVoters(), DecodePeer),
 		Peers:    ConvertAll(m.GetPeers(), DecodePeer),
+		Paused:   m.GetPaused(),
 	}
 }
 

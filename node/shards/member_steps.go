@@ -131,6 +131,7 @@ func (m *member) callStart(ctx context.Context, args selfelecting.StartArgs) err
 		Mode:     shard.StartMode(args.Mode),
 		Voters:   agentwire.ConvertAll(args.Voters, encode),
 		Peers:    agentwire.ConvertAll(args.Peers, encode),
+		Paused:   args.Paused,
 		Notify:   func() { c.group.monitor.notify(c.shard) },
 	})
 	if err != nil {

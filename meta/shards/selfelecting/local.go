@@ -26,6 +26,7 @@ type StartArgs struct {
 	Cluster, Member uint64
 	Mode            Mode
 	Voters, Peers   []Peer
+	Paused          bool
 }
 
 // rejoins paces the replacements of a member that is lost again and again. Each of them copies all data, and may set
@@ -114,7 +115,7 @@ func (f *Facts) IsLost() bool {
 func startArgs(f Facts) StartArgs {
 	d := f.Descriptor
 	own, origin := desc.Replica(d, f.Replica), d.Shard.GetRaft()
-	args := StartArgs{Cluster: desc.RaftCluster(d), Member: desc.MemberID(own)}
+	args := StartArgs{Cluster: desc.RaftCluster(d), Member: desc.MemberID(own), Paused: d.Shard.GetPaused()}
 	for _, r := range d.Replicas {
 		if p := f.peer(r); p.Endpoint != "" {
 			args.Peers = append(args.Peers, p)
@@ -136,7 +137,8 @@ func startArgs(f Facts) StartArgs {
 }
 
 func (a StartArgs) equal(b StartArgs) bool {
-	return a.Cluster == b.Cluster && a.Member == b.Member && a.Mode == b.Mode && slices.Equal(a.Peers, b.Peers)
+	return a.Cluster == b.Cluster && a.Member == b.Member && a.Mode == b.Mode && a.Paused == b.Paused &&
+		slices.Equal(a.Peers, b.Peers)
 }
 
 // shouldVote reports whether a replica is a voter, and remains one after the swap that may be in progress.
