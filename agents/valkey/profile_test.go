@@ -34,10 +34,11 @@ func TestOldServersAreRefused(t *testing.T) {
 	for banner, want := range map[string]string{
 		"Valkey server v=9.1.0 sha=00000000:1 malloc=libc": "<nil>",
 		"Valkey server v=10.0.0-rc1 sha=00000000:1":        "<nil>",
+		"Valkey server v=9.0.3 sha=00000000:1":             "this machine has 9.0.3",
 		"Valkey server v=8.1.1 sha=00000000:1":             "this machine has 8.1.1",
 		"Redis server v=9.0.0 sha=00000000:1":              "valkey-server reports no version of Valkey",
 	} {
-		if got := fmt.Sprint(checkBanner(banner)); got != want {
+		if got := fmt.Sprint(checkBanner(banner, minClusterMinorVersion)); got != want {
 			t.Errorf("%s: got %s, want %s", banner, got, want)
 		}
 	}

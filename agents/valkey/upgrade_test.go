@@ -4,13 +4,17 @@ package valkey_test
 
 import (
 	"errors"
+	"fmt"
 	"os"
+	"os/user"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
 	"testing"
 
+	"github.com/cairndb/cairn/agents/valkey"
+	"github.com/cairndb/cairn/shard/profile"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
@@ -68,4 +72,30 @@ func TestUpgradePageLosesNoWrite(t *testing.T) {
 		w.awaitProgress()
 	}
 	w.wantAll()
+}
+
+func TestSetupRefusesPreviousVersionOnlyForShards(t *testing.T) {
+	if !disk.Exists(previousBinDir) {
+		t.Skip("SKIPPED: needs a second version of Valkey: run tools/install-valkey.sh")
+	}
+	self, err := user.Current()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range []struct {
+		dir    string
+		shards int
+		want   string
+	}{
+		{previousBinDir, 0, "[]"},
+		{previousBinDir, 12, "version 9.1 or later is needed: this machine has 9.0"},
+		{binDir, 12, "[]"},
+	} {
+		cfg := valkey.Config{BinDir: c.dir}
+		cfg.User = self.Username
+		r := valkey.CheckMachine(t.Context(), cfg, profile.CheckRequest{Step: profile.StepMachine, Shards: c.shards})
+		if got := fmt.Sprint(r.Problems); !strings.Contains(got, c.want) {
+			t.Errorf("%s with %d shards: got %s, want %s", c.dir, c.shards, got, c.want)
+		}
+	}
 }

@@ -6,6 +6,8 @@ type CheckRequest struct {
 	Step Step `json:"step"`
 	// File is the text of the agent's file, which may not have been written yet.
 	File string `json:"file"`
+	// Shards is Values.Shards. A sharded database may need more of a machine.
+	Shards int `json:"shards,omitempty"`
 	// Secrets has the values of a repository's secrets, for StepRepository. Without SecretPassphrase, the agent does
 	// not try to decrypt the backups.
 	Secrets map[string]string `json:"secrets,omitempty"`

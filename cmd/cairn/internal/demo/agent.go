@@ -190,7 +190,7 @@ func (m *managed) check(ctx context.Context, step profile.Step, keys map[string]
 	if err != nil {
 		return profile.CheckReport{}, err
 	}
-	return m.agent.Check(ctx, profile.CheckRequest{Step: step, File: string(text)})
+	return m.agent.Check(ctx, profile.CheckRequest{Step: step, File: string(text), Shards: m.shards})
 }
 
 // agentText returns the file of the agent on a node, with further keys.

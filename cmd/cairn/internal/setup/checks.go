@@ -89,7 +89,7 @@ func (m *Machine) Ask(ctx context.Context, step profile.Step, secrets map[string
 	if err != nil {
 		return profile.CheckReport{}, err
 	}
-	return m.Agent.Check(ctx, profile.CheckRequest{Step: step, File: text, Secrets: secrets})
+	return m.Agent.Check(ctx, profile.CheckRequest{Step: step, File: text, Shards: m.Shards, Secrets: secrets})
 }
 
 func (m *Machine) checkAgent(ctx context.Context, r *Report) {

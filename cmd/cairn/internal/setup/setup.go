@@ -53,7 +53,7 @@ type Machine struct {
 	Backup      *profile.Repository // which the group owns
 	RestoreFrom *profile.Repository // which the group only reads
 
-	// Shards is profile.Values.Shards. It decides which ports must be free, and is not written to the agent's file.
+	// Shards is profile.Values.Shards. It matters to the checks of the machine, and is not written to the agent's file.
 	Shards int
 }
 
