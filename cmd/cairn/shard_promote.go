@@ -17,9 +17,10 @@ func newShardPromote(e cli.Env) *cobra.Command {
 advanced copy lead. This cannot be undone.
 
 Cairn cannot fence that primary. Shut it down first, and make sure that it does not start again. The promotion is
-refused while any copy gets an answer from it. If the copies have received the record of its shutdown, no write is
-lost. Otherwise the promotion needs --accept-data-loss. A primary behind a broken link cannot answer: if you give that
-flag while it still runs, there will be two primaries.
+refused while any copy gets an answer from it. If the copies have received the record of its shutdown, no write from
+before that shutdown is lost. Cairn cannot know of a later run that no copy has reached. Without that record, the
+promotion needs --accept-data-loss. A primary behind a broken link cannot answer: if you give that flag while it still
+runs, there will be two primaries.
 
 Do not shut down a Valkey primary. Run REPLICAOF 127.0.0.1 0 on it instead, so that the copies see its last offset.`,
 		Example: `  cairn shard promote pg/0 --dry-run
