@@ -989,7 +989,8 @@ type CheckCopyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
-	ToLead        bool                   `protobuf:"varint,3,opt,name=to_lead,json=toLead,proto3" json:"to_lead,omitempty"` // also call shard.Checker
+	ToLead        bool                   `protobuf:"varint,3,opt,name=to_lead,json=toLead,proto3" json:"to_lead,omitempty"`                   // also call shard.Checker
+	BlockedEpoch  uint64                 `protobuf:"varint,4,opt,name=blocked_epoch,json=blockedEpoch,proto3" json:"blocked_epoch,omitempty"` // the caller leads this epoch, and has been blocked beyond its patience; 0: it has not
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1043,6 +1044,13 @@ func (x *CheckCopyRequest) GetToLead() bool {
 		return x.ToLead
 	}
 	return false
+}
+
+func (x *CheckCopyRequest) GetBlockedEpoch() uint64 {
+	if x != nil {
+		return x.BlockedEpoch
+	}
+	return 0
 }
 
 type CheckCopyResponse struct {
@@ -3104,11 +3112,12 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\x05range\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05range\x12\x1a\n" +
 	"\boutvoted\x18\x02 \x01(\bR\boutvoted\"J\n" +
 	"\vDivergences\x12;\n" +
-	"\vdivergences\x18\x01 \x03(\v2\x19.cairn.node.v1.DivergenceR\vdivergences\"\\\n" +
+	"\vdivergences\x18\x01 \x03(\v2\x19.cairn.node.v1.DivergenceR\vdivergences\"\x81\x01\n" +
 	"\x10CheckCopyRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x17\n" +
-	"\ato_lead\x18\x03 \x01(\bR\x06toLead\"\xcc\x02\n" +
+	"\ato_lead\x18\x03 \x01(\bR\x06toLead\x12#\n" +
+	"\rblocked_epoch\x18\x04 \x01(\x04R\fblockedEpoch\"\xcc\x02\n" +
 	"\x11CheckCopyResponse\x127\n" +
 	"\n" +
 	"of_storage\x18\x01 \x03(\v2\x18.cairn.meta.v1.ConditionR\tofStorage\x121\n" +

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -152,5 +153,56 @@ func (c *witnessed) failOverPastClosedPorts() {
 		c.endFaults()
 		c.awaitOutput("exit 0", "shard transfer orders/0 --to db1")
 		c.awaitOutput("primary on db1, 3 working copies", "status")
+	}
+}
+
+// crashLeader restarts the database of the leader, and waits until all copies work again.
+func (c *witnessed) crashLeader() {
+	c.agents[c.leadingCopy()].kill()
+	c.wantWrites("after a crash", true)
+	c.endFaults()
+	c.awaitOutput(`(?s)(caught up.*){2}`, "shard show orders/0")
+}
+
+// hangLeader stalls the disk of the leader's database, and returns how long the shard has accepted no write.
+func (c *witnessed) hangLeader() time.Duration {
+	began := time.Now()
+	end := c.stallDatabase(c.copies[c.leadingCopy()])
+	for !c.put(time.Second) && time.Since(began) < 15*time.Minute {
+		<-time.After(100 * time.Millisecond)
+	}
+	outage := time.Since(began)
+	end()
+	c.awaitOutput("No problems found", "status")
+	return outage
+}
+
+// leadingCopy returns the index of the leader in c.copies.
+func (c *witnessed) leadingCopy() int {
+	endpoint := c.descriptor().ShardLeader.Endpoint
+	return slices.IndexFunc(c.copies, func(p *proc) bool {
+		return strings.HasPrefix(endpoint, c.machines[p].IP.String()+":")
+	})
+}
+
+func TestCrashesDoNotLengthenWaitForHungLeader(t *testing.T) {
+	c := startThreeCopies(t, "")
+	for range 4 {
+		c.crashLeader()
+	}
+	if got := c.descriptor().ShardLeader.FailedEpochs; got < 3 {
+		t.Fatalf("got %d failed epochs, want at least 3", got)
+	}
+	wantWithin(t, "the leader's disk hangs", c.hangLeader(), afterHungDisk)
+}
+
+// Each leader must know of the deposals of the others.
+func TestFaultThatFollowsLeaderDoublesPatience(t *testing.T) {
+	c := startThreeCopies(t, "")
+	for i, times := range []time.Duration{1, 1, 2, 4} {
+		want := times * shard.BusyPatience
+		if got := c.hangLeader(); got < want || got > want+afterHungDisk-shard.BusyPatience {
+			t.Fatalf("hang %d: got a failover after %s, want about %s", i+1, got, want)
+		}
 	}
 }

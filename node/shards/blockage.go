@@ -30,6 +30,7 @@ type blockage struct {
 	queued    int64          // the number of that call among those of the storage
 	watch     *watch         // nil unless the copy is blocked or starting
 	successor base.ReplicaID // the copy for which the leader was deposed, or 0
+	epochs    leadership.BlockedEpochs
 }
 
 // leadCalls counts the calls of Lead to one storage. After the failure of a node, thousands of them may be queued, and
@@ -83,6 +84,7 @@ func (b *blockage) update() {
 	}
 	w := cmp.Or(b.watch, &watch{})
 	w.facts = c.driver.facts(d, base.ReplicaID(own.ReplicaId), c.role)
+	w.facts.BlockedEpochs = b.epochs.Before(d.ShardLeader.GetEpoch(), w.facts.Now)
 	w.patience.Observe(w.facts, state)
 	if b.watch == nil {
 		b.watch = w
@@ -154,6 +156,7 @@ func (b *blockage) review(w *watch) {
 	c.mu.Unlock()
 	var others map[base.ReplicaID]leadership.Fitness
 	if due {
+		b.onPatienceExhausted(d.ShardLeader.GetEpoch())
 		others = b.successors.checkFitness(c.host.ctx, d)
 		b.refresh() // the leader may have recovered during the checks
 	}
@@ -169,6 +172,13 @@ func (b *blockage) review(w *watch) {
 	if verdict.Depose {
 		b.depose(w, verdict)
 	}
+}
+
+// onPatienceExhausted records that the leader of an epoch, on any node, has been blocked beyond its patience.
+func (b *blockage) onPatienceExhausted(epoch uint64) {
+	b.copy.mu.Lock()
+	defer b.copy.mu.Unlock()
+	b.epochs.Record(epoch, b.copy.host.store.Now())
 }
 
 func (b *blockage) refresh() {

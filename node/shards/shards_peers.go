@@ -83,6 +83,9 @@ func (s *Shards) CheckCopy(ctx context.Context, req *nodepb.CheckCopyRequest) (*
 	if c == nil || c.shard != shard.ID(req.Shard) || c.group == nil {
 		return nil, fmt.Errorf("shard %d has no copy on this node", req.Shard)
 	}
+	if req.BlockedEpoch != 0 {
+		c.blockage.onPatienceExhausted(req.BlockedEpoch)
+	}
 	return c.answerCheck(ctx, req.ToLead), nil
 }
 

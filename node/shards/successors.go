@@ -110,7 +110,8 @@ func (su *successors) refresh(
 	calls.Wait()
 }
 
-// checkFitness lets all other copies run their Check, and returns the answers. It omits the copies that do not answer.
+// checkFitness tells all other copies that the leader is blocked beyond its patience, lets them run their Check, and
+// returns the answers. It omits the copies that do not answer.
 func (su *successors) checkFitness(
 	ctx context.Context, d *metapb.RangeDescriptor,
 ) map[base.ReplicaID]leadership.Fitness {
@@ -122,7 +123,8 @@ func (su *successors) checkFitness(
 		if !isCopy(r) || node == c.host.node || !c.host.store.SupportedBy(node) {
 			continue
 		}
-		calls.Go(func() { answers[i] = fitnessOf(su.ask(ctx, r, true /* toLead */)) })
+		req := &nodepb.CheckCopyRequest{ToLead: true, BlockedEpoch: d.ShardLeader.GetEpoch()}
+		calls.Go(func() { answers[i] = fitnessOf(su.send(ctx, r, req)) })
 	}
 	calls.Wait()
 	all := map[base.ReplicaID]leadership.Fitness{}
@@ -154,11 +156,18 @@ func isCopy(r *metapb.Replica) bool { return r.Kind == desc.Copy }
 // ask asks another copy for its conditions, and records the answer. It returns nil if the copy does not answer, which
 // counts as an obstacle.
 func (su *successors) ask(ctx context.Context, r *metapb.Replica, toLead bool) *nodepb.CheckCopyResponse {
+	return su.send(ctx, r, &nodepb.CheckCopyRequest{ToLead: toLead})
+}
+
+// send is ask for any request. It sets the range and the shard in req.
+func (su *successors) send(
+	ctx context.Context, r *metapb.Replica, req *nodepb.CheckCopyRequest,
+) *nodepb.CheckCopyResponse {
 	c := su.copy
 	node := base.NodeID(r.NodeId)
 	call, cancel := context.WithTimeout(ctx, checkTimeout+c.host.store.RoundTrip())
 	defer cancel()
-	req := &nodepb.CheckCopyRequest{RangeId: uint64(c.id), Shard: uint32(c.shard), ToLead: toLead}
+	req.RangeId, req.Shard = uint64(c.id), uint32(c.shard)
 	resp, err := nodepb.NewShardsClient(c.host.router.Conn(node)).CheckCopy(call, req)
 	if ctx.Err() != nil { // the caller has given up, which says nothing about the copy
 		return nil
@@ -173,7 +182,7 @@ func (su *successors) ask(ctx context.Context, r *metapb.Replica, toLead bool) *
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	su.record(base.ReplicaID(r.ReplicaId), finding{obstacle: obstacle, at: time.Now(), toLead: toLead})
+	su.record(base.ReplicaID(r.ReplicaId), finding{obstacle: obstacle, at: time.Now(), toLead: req.ToLead})
 	return resp
 }
 

@@ -77,6 +77,7 @@ type Facts struct {
 	UnixMicros int64 // the wall clock, which only the brake uses
 
 	FailoverAfter time.Duration // only needed if Leads is set
+	BlockedEpochs int           // the result of BlockedEpochs.Before; only Patience needs it
 
 	// The remaining fields are only needed for a shard with an in-sync set.
 	LeaveReason string // why writes should not wait for the local copy, or ""

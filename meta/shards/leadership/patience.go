@@ -57,8 +57,8 @@ type Verdict struct {
 // concurrent use.
 type Patience struct {
 	blockage Blockage
-	// failedEpochs is the count of the brake when the blockage began.
-	failedEpochs int
+	// doublings is the strength of the brake when the blockage began.
+	doublings int
 	// highs has the highest value of each counter in Blockage.Progress.
 	highs map[string]int64
 	// Invariant: 0 < since <= progressAt <= deadline, after the first Observe. None of them decreases.
@@ -70,7 +70,7 @@ type Patience struct {
 // Observe records the present state of the blockage. Call it whenever that state may have changed, and before Decide.
 func (p *Patience) Observe(f Facts, b Blockage) {
 	if p.since == 0 {
-		p.since, p.progressAt, p.failedEpochs = f.Now, f.Now, f.failedEpochs()
+		p.since, p.progressAt, p.doublings = f.Now, f.Now, min(f.failedEpochs(), f.BlockedEpochs)
 		p.highs = map[string]int64{}
 	}
 	p.blockage = b
@@ -86,7 +86,7 @@ func (p *Patience) Observe(f Facts, b Blockage) {
 	if b.Busy {
 		patience = max(patience, busyPatience)
 	}
-	p.deadline = max(p.deadline, p.progressAt.Add(brake(patience, p.failedEpochs)))
+	p.deadline = max(p.deadline, p.progressAt.Add(brake(patience, p.doublings)))
 }
 
 // Deadline returns when Decide has to be called.
@@ -123,7 +123,7 @@ func (p *Patience) needsRestart(f Facts, others map[base.ReplicaID]Fitness) bool
 	case p.blockage.Starting:
 		return stalled >= restartPatience && !awaitsFollowers(f, others)
 	case p.blockage.Hung && !p.blockage.Busy:
-		return stalled >= brake(busyPatience, p.failedEpochs) && couldBeElectedAgain(f, others)
+		return stalled >= brake(busyPatience, p.doublings) && couldBeElectedAgain(f, others)
 	}
 	return false
 }
@@ -234,9 +234,9 @@ func (p *Patience) Explain(f Facts) string {
 		wait = "it stays, because " + p.refusal
 	case p.progressAt > p.since:
 		wait = fmt.Sprintf("Cairn waits while it makes progress, and at least for another %s", left)
-	case p.failedEpochs > 0:
+	case p.doublings > 0:
 		wait = fmt.Sprintf("Cairn waits for another %s, because the last %d failovers have not helped",
-			left, p.failedEpochs+1)
+			left, p.doublings+1)
 	default:
 		wait = fmt.Sprintf("Cairn waits for another %s", left)
 	}

@@ -113,6 +113,7 @@ func TestBlockedLeaderIsDeposedOnlyForBetterCopy(t *testing.T) {
 		if c.change != nil {
 			c.change(f.Descriptor)
 		}
+		f.BlockedEpochs = int(f.Descriptor.ShardLeader.GetFailedEpochs()) + 1
 		got, verdict := timeToDeposal(f, c.blockage, c.others)
 		if got.String() != c.want || verdict.Successor != c.successor {
 			t.Errorf("%s: got %+v after %s, want the successor %d after %s", c.name, verdict, got, c.successor, c.want)
@@ -163,6 +164,36 @@ func TestBrakeCountsEpochsThatFailSoon(t *testing.T) {
 		got := f.Descriptor.ShardLeader.FailedEpochs
 		if got != c.want || leadership.ConfirmsBeforeServing(f) != (got > 0) {
 			t.Errorf("epoch %d: got %d failed epochs, want %d, and a Confirm if there are any", i, got, c.want)
+		}
+	}
+}
+
+func TestOnlyRecentBlockedEpochsDoublePatience(t *testing.T) {
+	f := threeCopies(ackMajority)
+	f.Descriptor.ShardLeader.FailedEpochs, f.Descriptor.ShardLeader.FailoverUnixMicros = 20, -1
+	var blocked leadership.BlockedEpochs
+	for i, c := range []struct {
+		after             time.Duration
+		reported, present uint64 // epochs; 0 is not reported
+		want              time.Duration
+	}{
+		{present: 21, want: 30 * time.Second},
+		{reported: 21, present: 21, want: 30 * time.Second},
+		{reported: 21, present: 22, want: time.Minute},
+		{after: 9 * time.Minute, reported: 25, present: 26, want: 2 * time.Minute},
+		{reported: 21, present: 26, want: 2 * time.Minute},
+		{after: 10 * time.Minute, present: 30, want: 30 * time.Second},
+		{reported: 30, present: 31, want: time.Minute},
+	} {
+		f.Now = f.Now.Add(c.after)
+		if c.reported != 0 {
+			blocked.Record(c.reported, f.Now)
+		}
+		f.BlockedEpochs = blocked.Before(c.present, f.Now)
+		var p leadership.Patience
+		p.Observe(f, leadership.Blockage{Busy: true})
+		if got := p.Deadline().Sub(f.Now); got != c.want {
+			t.Errorf("step %d: got a patience of %s, want %s", i, got, c.want)
 		}
 	}
 }
