@@ -185,6 +185,40 @@ func (c *testCluster) load(
 	return seen, stop
 }
 
+// A peer that has missed this node's join needs a valid certificate from it, and `sys` may need that peer for a quorum.
+func TestExpiredCertificateIsRenewedWithoutQuorum(t *testing.T) {
+	t.Parallel()
+	c := newTestCluster(t, 3, Config{Security: authn.Options{Token: pki.NewToken().Text(), Lifetime: 4 * time.Second}})
+	c.startAll()
+	c.awaitVoters()
+	admin := c.admin(0)
+	app, _ := c.certificate(admin, "app", 0)
+	c.eventually("a key of the CA for each node", func() error {
+		got, err := clusterpb.NewTrustClient(admin).GetAuthority(t.Context(), &clusterpb.GetAuthorityRequest{})
+		if err == nil && len(got.KeyHolders) != 3 {
+			err = fmt.Errorf("got the holders %v", got.KeyHolders)
+		}
+		return err
+	})
+	retry(c, clusterpb.NewTrustClient(admin).GetAuthority, &clusterpb.GetAuthorityRequest{}) // each node reads `sys`
+	for i := range c.nodes {
+		c.stop(i)
+	}
+	expired := time.Now().Add(c.cfgs[0].Security.Lifetime)
+	c.start(2)
+	c.eventually("a valid certificate after the earlier ones have expired", func() error {
+		conn, err := tls.Dial("tcp", c.cfgs[2].Listen, app)
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		if got := conn.ConnectionState().PeerCertificates[0].NotAfter; !got.After(expired) {
+			return fmt.Errorf("got one that ends at %s", got)
+		}
+		return nil
+	})
+}
+
 func TestCertificatesChangeUnderLoad(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, 3, Config{Security: authn.Options{Token: pki.NewToken().Text(), Lifetime: 4 * time.Second}})

@@ -93,13 +93,20 @@ func (a *Authority) sign(
 
 // Sign implements clusterpb.SignerServer.
 func (a *Authority) Sign(ctx context.Context, req *clusterpb.SignRequest) (*clusterpb.SignResponse, error) {
-	key, err := x509.ParsePKIXPublicKey(req.PublicKey)
-	if err != nil {
-		return nil, status.Errorf(codes.InvalidArgument, "invalid public key: %v", err)
-	}
 	r, _, err := a.readTrust(ctx)
 	if err != nil {
 		return nil, err
+	}
+	return a.signLocally(ctx, r, req)
+}
+
+// signLocally signs a certificate with this node's key of the CA in r.
+func (a *Authority) signLocally(
+	ctx context.Context, r *clusterpb.TrustRecord, req *clusterpb.SignRequest,
+) (*clusterpb.SignResponse, error) {
+	key, err := x509.ParsePKIXPublicKey(req.PublicKey)
+	if err != nil {
+		return nil, status.Errorf(codes.InvalidArgument, "invalid public key: %v", err)
 	}
 	ca, err := a.unseal(r)
 	if err != nil {

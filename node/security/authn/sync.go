@@ -62,7 +62,7 @@ func (a *Authority) syncAndMaintain() error {
 	ctx, cancel := context.WithTimeout(a.ctx, base.RequestTimeout)
 	defer cancel()
 	if _, err := a.Sync(ctx, nil); err != nil {
-		return err
+		return errors.Join(err, a.renewWithoutQuorum())
 	}
 	return errors.Join(a.creds.closeUnrecorded(ctx, a.cluster), a.maintain(ctx))
 }
@@ -185,28 +185,62 @@ func (a *Authority) publishKeys(ctx context.Context) error {
 // renew replaces the node's certificate if an earlier CA has issued it, if the node's host names have changed, or if a
 // third of its lifetime has passed.
 func (a *Authority) renew(ctx context.Context, r *clusterpb.TrustRecord) error {
-	cfg := &a.creds.cfg
-	hosts := slices.Compact(
-		slices.Sorted(slices.Values(append([]string{cfg.Host, "localhost", "127.0.0.1", "::1"}, cfg.Hosts...))))
+	req := a.renewalRequest()
 	leaf := a.creds.view.Load().certificate.Leaf
 	left := leaf.NotAfter.Sub(a.now())
-	if pki.HasExactHosts(leaf, hosts) && pki.IssuedBy(leaf, signingCA(r).Certificate) &&
-		left > cfg.Lifetime*2/3 && a.now().After(leaf.NotBefore) {
+	if pki.HasExactHosts(leaf, req.Hosts) && pki.IssuedBy(leaf, signingCA(r).Certificate) &&
+		left > a.creds.cfg.Lifetime*2/3 && a.now().After(leaf.NotBefore) {
 		return nil
 	}
-	resp, err := a.sign(ctx, r, &clusterpb.SignRequest{
-		PublicKey: leaf.RawSubjectPublicKeyInfo,
-		NodeId:    uint64(a.creds.self()),
-		Hosts:     hosts,
-		TtlMicros: cfg.Lifetime.Microseconds(),
-	})
+	resp, err := a.sign(ctx, r, req)
 	if err != nil {
 		return err
 	}
+	return a.useCertificate(resp)
+}
+
+// renewWithoutQuorum replaces a certificate that is outside its lifetime, if a replica of `sys` has the CA's key for
+// this node. A peer that has missed this node's join knows it only by its certificate, and `sys` may need both for a
+// quorum. The node gains no right by this, because it could sign any certificate with that key.
+func (a *Authority) renewWithoutQuorum() error {
+	ctx, cancel := context.WithTimeout(a.ctx, base.RequestTimeout)
+	defer cancel()
+	leaf := a.creds.view.Load().certificate.Leaf
+	if now := a.now(); isSelfSigned(leaf) || now.After(leaf.NotBefore) && now.Before(leaf.NotAfter) {
+		return nil
+	}
+	kv, err := sysrecords.Get(ctx, sysrecords.Serializable(a.cluster), sysrecords.TrustKey())
+	if err != nil {
+		return err
+	}
+	r := &clusterpb.TrustRecord{}
+	if err := sysrecords.Decode(kv, r); err != nil {
+		return err
+	}
+	resp, err := a.signLocally(ctx, r, a.renewalRequest())
+	if err != nil {
+		return err
+	}
+	return a.useCertificate(resp)
+}
+
+// renewalRequest returns the request for this node's next certificate.
+func (a *Authority) renewalRequest() *clusterpb.SignRequest {
+	cfg := &a.creds.cfg
+	hosts := append([]string{cfg.Host, "localhost", "127.0.0.1", "::1"}, cfg.Hosts...)
+	return &clusterpb.SignRequest{
+		PublicKey: a.creds.view.Load().certificate.Leaf.RawSubjectPublicKeyInfo,
+		NodeId:    uint64(a.creds.self()),
+		Hosts:     slices.Compact(slices.Sorted(slices.Values(hosts))),
+		TtlMicros: cfg.Lifetime.Microseconds(),
+	}
+}
+
+func (a *Authority) useCertificate(resp *clusterpb.SignResponse) error {
 	if err := a.creds.updateView(func(v *view) error { v.state.Chain = resp.Chain; return nil }); err != nil {
 		return err
 	}
-	cfg.Logger.Info("received a certificate",
+	a.creds.cfg.Logger.Info("received a certificate",
 		"ca", resp.Authority, "expires", a.creds.view.Load().certificate.Leaf.NotAfter)
 	return nil
 }
