@@ -2750,7 +2750,7 @@ type FenceResponse struct {
 	LeadDelayMicros int64                  `protobuf:"varint,5,opt,name=lead_delay_micros,json=leadDelayMicros,proto3" json:"lead_delay_micros,omitempty"` // estimate of the time that the copy needs before it can serve
 	Failure         string                 `protobuf:"bytes,6,opt,name=failure,proto3" json:"failure,omitempty"`                                           // why the storage has not answered, if an operator has accepted a loss; the other fields are unset
 	RolledBack      bool                   `protobuf:"varint,7,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`                  // the copy may lack writes that it has acknowledged
-	NotServed       bool                   `protobuf:"varint,8,opt,name=not_served,json=notServed,proto3" json:"not_served,omitempty"`                     // the shard has been recovered, and the copy has neither served nor followed since
+	NotServed       bool                   `protobuf:"varint,8,opt,name=not_served,json=notServed,proto3" json:"not_served,omitempty"`                     // the shard is new or has been recovered, and the copy has neither served nor followed since
 	Crashed         bool                   `protobuf:"varint,9,opt,name=crashed,proto3" json:"crashed,omitempty"`                                          // see leadership.Held.Crashed
 	Effect          metapb.Effect          `protobuf:"varint,10,opt,name=effect,proto3,enum=cairn.meta.v1.Effect" json:"effect,omitempty"`                 // the worst effect of the copy's conditions
 	unknownFields   protoimpl.UnknownFields

@@ -222,6 +222,16 @@ func (cl *claim) mayHaveAcked(replica base.ReplicaID) bool {
 	return cl.record.GetReplicaId() == uint64(replica) && !cl.creating
 }
 
+// provesNotServed reports whether the copy of a replica has neither served nor followed since the shard's latest
+// recovery, or since the creation of a shard that was still empty at its latest election. A shard from a split or merge
+// is never new, because its data is older than its claims. The claim is locked.
+func (cl *claim) provesNotServed(d *metapb.RangeDescriptor, replica base.ReplicaID) bool {
+	isNew := d.Recovery == 0 && d.Shard.Origin == nil && d.Shard.Lineage == nil &&
+		d.ShardLeader != nil && d.ShardLeader.Position.GetOffset() == 0
+	return cl.isDurable() &&
+		(cl.record.GetRecovery() < d.Recovery || isNew && cl.record.GetReplicaId() != uint64(replica))
+}
+
 // markStarting records that the storage is about to start a member of the database's Raft. The claim is locked.
 func (cl *claim) markStarting(member uint64) error {
 	if cl.record.GetMemberId() == member {

@@ -149,7 +149,7 @@ func (c *localCopy) lead(ctx context.Context, f leadership.Facts) error {
 	if _, err := c.claim.markMayAck(ctx, f.Replica); err != nil {
 		return err
 	}
-	// The copy must not serve before this mark is durable: see leadership.Held.NotServed.
+	// The copy must not serve before both marks are durable: see leadership.Held.NotServed.
 	if err := c.claim.markRecovered(ctx, f.Descriptor); err != nil {
 		return err
 	}

@@ -264,12 +264,14 @@ func (fe *fencer) fenceLocally(ctx context.Context, req *nodepb.FenceRequest) (*
 	case err != nil:
 		return nil, err
 	}
-	return fe.describe(view.Descriptor, held)
+	return fe.describe(view.Descriptor, replica, held)
 }
 
 // describe returns the answer of a copy that has been fenced. It fails if that answer must not count. The claim is
 // locked.
-func (fe *fencer) describe(d *metapb.RangeDescriptor, held shard.Held) (*nodepb.FenceResponse, error) {
+func (fe *fencer) describe(
+	d *metapb.RangeDescriptor, replica base.ReplicaID, held shard.Held,
+) (*nodepb.FenceResponse, error) {
 	rolledBack, err := fe.rollback.onFenced(held)
 	if err != nil {
 		return nil, err
@@ -288,7 +290,7 @@ func (fe *fencer) describe(d *metapb.RangeDescriptor, held shard.Held) (*nodepb.
 		LeadDelayMicros: held.Candidacy.LeadDelay.Microseconds(),
 		RolledBack:      rolledBack,
 		Crashed:         crashed,
-		NotServed:       fe.claim.isDurable() && fe.claim.stored().GetRecovery() < d.Recovery,
+		NotServed:       fe.claim.provesNotServed(d, replica),
 	}, nil
 }
 

@@ -96,7 +96,8 @@ func (c *Copy) electAfterLoss(f Facts, last *metapb.ShardLeader) Step {
 
 // interruptedLeader returns the last leader if its epoch has ended before it could serve, and otherwise 0. It has been
 // elected with every write that counts, and none was acknowledged since. So it may lead again without a majority. After
-// a recovery there may be none, because lost copies answer only when they have heard from a leader.
+// a recovery there may be none, because lost copies answer only when they have heard from a leader. The copies of a new
+// shard count as lost too, if their nodes have crashed while they created them.
 func (c *Copy) interruptedLeader(f Facts, last *metapb.ShardLeader) base.ReplicaID {
 	id := base.ReplicaID(last.GetReplicaId())
 	h := c.answers[id]

@@ -73,7 +73,7 @@ type Held struct {
 	// belowFloor is set if the floor keeps the copy from leading. Next derives it from the answers (floor.go).
 	belowFloor bool
 
-	// NotServed is set if the shard has been recovered, and the copy has neither served nor followed since.
+	// NotServed is set if the shard is new or has been recovered, and the copy has neither served nor followed since.
 	NotServed bool
 
 	// Failure says why the storage has not answered. It is set only after an accepted loss, when such a copy may have
