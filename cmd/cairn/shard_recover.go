@@ -3,16 +3,24 @@ package main
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
+	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/recovery"
 	"github.com/cairndb/cairn/meta/shards/selfelecting"
 )
+
+// keptSurveyTimeout leaves most of the command's time to the recovery itself.
+const keptSurveyTimeout = 4 * time.Second
 
 // shardRecoveryView is the output of cairn shard recover. Scripts rely on its JSON: fields may only be added.
 type shardRecoveryView struct {
@@ -23,6 +31,13 @@ type shardRecoveryView struct {
 	Candidates []survivorView `json:"candidates"`
 	Loss       string         `json:"loss"`
 	Silent     []uint64       `json:"silent,omitempty"` // the nodes whose copies have not answered
+	keptSurvey
+}
+
+// keptSurvey is the part of shardRecoveryView about kept data.
+type keptSurvey struct {
+	Kept     []keptView `json:"kept,omitempty"`     // data that was set aside, and may have keys of the shard
+	Unlisted string     `json:"unlisted,omitempty"` // why Kept may be incomplete
 }
 
 func newShardRecover(e cli.Env) *cobra.Command {
@@ -73,17 +88,45 @@ If the Cairn nodes of most copies are lost too, use cairn recover.`,
 			if err := checkRecovery(st); err != nil {
 				return err
 			}
-			return out.shardRecovery(st, "")
+			return out.shardRecovery(st, surveyKept(ctx, cl, st.Descriptor_, out), "")
 		}
+		kept := surveyKept(ctx, cl, st.Descriptor_, out)
 		resp, err := cl.ChangeShard(ctx, &clusterpb.ChangeShardRequest{Group: group, Shard: n, AcceptLoss: new(true)})
 		if err != nil {
 			return err
 		}
 		st.Descriptor_.Shard = resp.Descriptor_.GetShard()
-		return out.shardRecovery(st, name+" is allowed to continue with its remaining copies")
+		return out.shardRecovery(st, kept, name+" is allowed to continue with its remaining copies")
 	}
 	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
+}
+
+// surveyKept asks all nodes what they have set aside of a shard. It does not fail, because the shard is down, and its
+// recovery does not depend on the answer.
+func surveyKept(ctx context.Context, cl clusterpb.ClusterClient, d *metapb.RangeDescriptor, out printer) keptSurvey {
+	ctx, cancel := context.WithTimeout(ctx, keptSurveyTimeout)
+	defer cancel()
+	resp, err := cl.ListKept(ctx, &clusterpb.ListKeptRequest{Group: d.Shard.GetGroup()})
+	if err != nil {
+		return keptSurvey{Unlisted: err.Error()}
+	}
+	var survey keptSurvey
+	for _, k := range resp.Kept {
+		if mayHaveUnusedKeys(k, d) {
+			survey.Kept = append(survey.Kept, toKeptView(k))
+		}
+	}
+	var silent []string
+	for _, node := range slices.Sorted(maps.Keys(resp.Unlisted)) {
+		if desc.ReplicaOn(d, base.NodeID(node)) == nil { // silentNodes reports the members
+			silent = append(silent, out.nodes.Name(node))
+		}
+	}
+	if len(silent) > 0 {
+		survey.Unlisted = "no list from " + strings.Join(silent, ", ")
+	}
+	return survey
 }
 
 // checkRecovery returns the refusal that the cluster would give to a recovery of a self-electing shard.
@@ -95,7 +138,7 @@ func checkRecovery(st *clusterpb.ShardStatus) (err error) {
 }
 
 // shardRecovery prints the copies of a shard as cairn recover plan does, and then the result, if there is one.
-func (p printer) shardRecovery(st *clusterpb.ShardStatus, result string) error {
+func (p printer) shardRecovery(st *clusterpb.ShardStatus, kept keptSurvey, result string) error {
 	d, step := st.Descriptor_, recovery.Forecast(st)
 	v := shardRecoveryView{
 		Shard:      desc.ShardName(d),
@@ -105,6 +148,7 @@ func (p printer) shardRecovery(st *clusterpb.ShardStatus, result string) error {
 		Candidates: toSurvivorViews(step),
 		Loss:       describeLoss(step),
 		Silent:     silentNodes(st),
+		keptSurvey: kept,
 	}
 	if !step.Source.GetCopy().GetWhole() && d.Shard.GetOrigin() != nil {
 		v.Node, v.Loss = 0, "unknown: no copy is complete, but a node may have data of an earlier shard"
@@ -121,10 +165,24 @@ func (p printer) shardRecovery(st *clusterpb.ShardStatus, result string) error {
 		fmt.Fprintf(p.Writer, "\nwarning: the copy on %s has not answered, and may have later writes\n",
 			p.nodes.Name(node))
 	}
+	for _, k := range v.Kept {
+		fmt.Fprintf(p.Writer, "\nwarning: %s has set aside %s of %s in %s, which is no candidate, "+
+			"but may have later writes\n", p.nodes.Name(k.Node), base.FormatBytes(k.Bytes), k.Shard, k.Location)
+	}
+	if v.Unlisted != "" {
+		fmt.Fprintf(p.Writer, "\nwarning: other nodes may have set aside data of the shard (%s)\n", v.Unlisted)
+	}
 	if result != "" {
 		fmt.Fprintf(p.Writer, "\n%s\n", result)
 	}
 	return nil
+}
+
+// mayHaveUnusedKeys reports whether kept data may have keys of a shard that its recovery ignores. The ancestors of a
+// partitioned shard have lower numbers, and only the members of the shard salvage their data.
+func mayHaveUnusedKeys(k *clusterpb.Kept, d *metapb.RangeDescriptor) bool {
+	kept, own := k.Data.GetShard(), desc.ShardNumber(d)
+	return kept == own || desc.Partitioned(d) && kept < own && desc.ReplicaOn(d, base.NodeID(k.NodeId)) == nil
 }
 
 // silentNodes returns the nodes that should have data of a shard, but have not reported it.

@@ -31,6 +31,26 @@ func TestRebuildSetsCopyAsideUntilItIsDeleted(t *testing.T) {
 	c.awaitOutput("writes to orders/0 would wait", "shard rebuild orders/0 --node db3 --dry-run")
 }
 
+func TestRecoveryNamesKeptDataOfFormerMember(t *testing.T) {
+	c := startLedByFirst(t, 4)
+	c.awaitOutput("has been rebuilt", "shard rebuild orders/0 --node db3 --wait")
+	c.awaitOutput("exit 0", "shard move orders/0 --to db1,db2,db4 --wait")
+	for _, i := range []int{0, 1, 3} {
+		c.procs[i].kill()
+		mustDo(t, c.storages[i].Drop(t.Context(), 0))
+	}
+	for _, i := range []int{0, 1, 3} {
+		c.procs[i].start()
+	}
+	const warning = `warning: db3 has set aside .* of orders/0 in .*set-aside-.*may have later writes`
+	c.awaitOutput(warning, "shard recover orders/0 --dry-run")
+	c.procs[2].kill()
+	c.awaitOutput("may have set aside data .*no list from db3", "shard recover orders/0 --dry-run")
+	c.procs[2].start()
+	c.awaitOutput(warning, "shard recover orders/0 --dry-run")
+	c.wantOutput(warning, "shard recover orders/0 --accept-data-loss")
+}
+
 // missSplits splits orders/0 into the shards 1, 3 and 4 while db3 is down. It returns the keys that db3 has.
 func missSplits(t *testing.T, c *resharded) (held []string) {
 	c.awaitOutput(`(?s)(caught up.*){2}`, "shard show orders/0")
