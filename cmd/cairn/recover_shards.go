@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"fmt"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/desc"
@@ -38,8 +40,22 @@ func toSurvivorViews(s *clusterpb.Step) (views []survivorView) {
 	return views
 }
 
-// describeLoss describes the writes that a shard loses. It never says "none", which no survivor can know.
+// describeLoss describes what a shard loses. It never says "none", which no survivor can know.
 func describeLoss(s *clusterpb.Step) string {
+	if abandonsReplacement(s) {
+		return describeLostWrites(s) + "; it may also UNDO a restore or upgrade that was running"
+	}
+	return describeLostWrites(s)
+}
+
+// abandonsReplacement reports whether a step discards a restore or an upgrade whose end its source has not seen. The
+// lost nodes may have switched to the new data.
+func abandonsReplacement(s *clusterpb.Step) bool {
+	planned, seen := s.Descriptor_.Shard.GetReplacement(), s.Source.GetDescriptor_().GetShard().GetReplacement()
+	return s.Source != nil && planned.GetState() == desc.Discarded && !proto.Equal(planned, seen)
+}
+
+func describeLostWrites(s *clusterpb.Step) string {
 	switch held := s.Source.GetCopy(); {
 	case desc.ModeOf(s.Descriptor_) == desc.ModeDataless:
 		return "the shard has no data"
