@@ -269,12 +269,17 @@ func TestCopiesAreCompletedIfCutFailsHalfWay(t *testing.T) {
 func TestCopiesThatCannotBeCutAreSetAside(t *testing.T) {
 	c := startLedByFirst(t, 3)
 	for _, s := range c.storages[1:] {
-		s.fault.Store(&storageFault{method: "Cut", before: refuseCall})
+		// Once one node has copied the new shards, the other one may drop its copy instead.
+		s.fault.Store(&storageFault{method: "Cut Follow", before: refuseCall})
 	}
 	c.wantOutput("stopped waiting", "shard split orders/0 --wait --timeout 15s")
 	c.wantOutput("cannot cut the copy: disk full", "shard show orders/1")
 	c.awaitCopies(1, 0)
 	c.awaitCopies(2, 0)
+	c.awaitOutput(`(?s)(orders/set-aside-0-.*){2}`, "shard kept ls")
+	for _, s := range c.storages[1:] {
+		s.fault.Store(&storageFault{method: "Cut", before: refuseCall})
+	}
 	c.awaitCopies(2, 1, 2)
 	c.awaitCopies(1, 1, 2)
 	c.wantOutput(`db2 +orders/set-aside-0-`, "shard kept ls")

@@ -39,9 +39,9 @@ type faultyStorage struct {
 	cuts     atomic.Int64 // successful calls of Cut
 }
 
-// storageFault changes one method of a storage.
+// storageFault changes some methods of a storage.
 type storageFault struct {
-	method string
+	method string                      // several are separated by spaces
 	before func(context.Context) error // an error replaces the call
 	key    string                      // replaces the result of SplitKey
 	// queueTime imitates a database whose writes reach the log up to this long after their check of the lease.
@@ -49,7 +49,7 @@ type storageFault struct {
 }
 
 func (s *faultyStorage) inject(ctx context.Context, method string) error {
-	if f := s.fault.Load(); f != nil && f.method == method {
+	if f := s.fault.Load(); f != nil && slices.Contains(strings.Fields(f.method), method) {
 		return f.before(ctx)
 	}
 	return nil
