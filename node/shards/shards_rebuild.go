@@ -50,6 +50,11 @@ func (s *Shards) collectStatus(ctx context.Context, d *metapb.RangeDescriptor) *
 	var wg sync.WaitGroup
 	for i, r := range d.Replicas {
 		wg.Go(func() {
+			if base.NodeID(r.NodeId) == s.host.node { // the router's connection to this node lacks the Cluster service
+				_, own := s.Inspect(ctx, req.Shards)
+				answers[i] = &clusterpb.NodeStatusResponse{Shards: own}
+				return
+			}
 			answers[i], _ = clusterpb.NewClusterClient(s.host.router.Conn(base.NodeID(r.NodeId))).NodeStatus(ctx, req)
 		})
 	}
