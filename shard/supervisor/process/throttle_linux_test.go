@@ -48,7 +48,7 @@ func TestTransferIsNotStarvedAndGetsNewLimit(t *testing.T) {
 	await(t, "the first pause", func() bool { return written.Load() >= minStepBytes })
 	first := written.Load()
 	await(t, "the next step", func() bool { return written.Load() >= first+minStepBytes })
-	if err := throttle.SetLimit(1<<30); err != nil {
+	if err := throttle.SetLimit(1 << 30); err != nil {
 		t.Fatal(err)
 	}
 	await(t, "more than the steps would allow", func() bool { return written.Load() > first+24<<20 })
