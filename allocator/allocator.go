@@ -307,7 +307,8 @@ type Decision struct {
 	InPlace bool        `json:",omitzero"`
 	// NeedsFit is set if the old copy still replicates. It then stays until the new copy could take over.
 	NeedsFit bool `json:",omitzero"`
-	// Source is the range's leader if there are Adds. It usually sends the data. Small is as in Range.
+	// Source is the range's leader if the decision replaces a large, lost copy. That node usually sends the data. Small
+	// is as in Range.
 	Source base.NodeID `json:",omitzero"`
 	Small  bool        `json:",omitzero"`
 }

@@ -146,8 +146,8 @@ func (s *Snapshot) countMoves(u *inFlight, sign int) {
 	for _, n := range x.removes.slice() {
 		s.nodes[n].moves += sign * u.decision.moveCost()
 	}
-	if d := &u.decision; d.Source != 0 && !d.Small {
-		source := s.slotOf(d.Source)
+	if u.decision.Source != 0 {
+		source := s.slotOf(u.decision.Source)
 		s.nodes[source].sending += sign
 	}
 }

@@ -50,6 +50,31 @@ func TestRepairsAreSpreadOverTheirSources(t *testing.T) {
 	}
 }
 
+func TestOtherMovesOfItsSourceDoNotDelayRepair(t *testing.T) {
+	s := NewSnapshot()
+	s.SetPolicy(Policy{Default: Placement{Replicas: 3}, MovesPerNode: 2, NoBalance: true})
+	for id, state := range map[base.NodeID]NodeState{1: Active, 2: Active, 3: Leaving, 4: Failed} {
+		s.SetNode(Node{ID: id, State: state})
+	}
+	for id := base.NodeID(5); id < 12; id++ {
+		s.SetNode(Node{ID: id, State: Active})
+	}
+	put := func(id base.RangeID, third base.NodeID) {
+		replicas := []Replica{{Node: 1}, {Node: 2}, {Node: third}}
+		s.Put(Range{ID: id, Keyspace: base.FirstFreeID, Leader: 1, Replicas: replicas})
+	}
+	put(100, 3)
+	put(101, 3)
+	moves, _ := Decide(s, 1 /* seed */, 100 /* limit */)
+	for _, d := range moves {
+		s.Begin(d)
+	}
+	put(102, 4)
+	if repairs, blocked := Decide(s, 1 /* seed */, 100 /* limit */); len(moves) != 2 || len(repairs) != 1 {
+		t.Errorf("got %d repairs beside %d moves, want 1 beside 2; blocked: %v", len(repairs), len(moves), blocked)
+	}
+}
+
 func TestSmallReplicasCountAsPartOfMove(t *testing.T) {
 	received, _ := startRepairs(true /* small */)
 	for id := base.NodeID(3); id < 9; id++ {

@@ -255,7 +255,11 @@ func (s *Snapshot) decision(v *view, change *proposal) Decision {
 	}
 	if change.adds.size > 0 {
 		d.Adds, d.Bytes = s.ids(change.adds.slice()), v.entry.bytes
-		d.Source, d.Small = s.idOf(v.entry.leader), v.isSmall()
+		d.Small = v.isSmall()
+		copiesData := d.KindOn(d.Adds[0]) != Witness && !change.inPlace
+		if d.Goal == GoalReplace && copiesData && !d.Small {
+			d.Source = s.idOf(v.entry.leader)
+		}
 	}
 	if change.removes.size > 0 {
 		d.Removes = s.ids(change.removes.slice())

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // Choosing a node
@@ -78,10 +80,15 @@ func (p *pass) movesPerNode(slow bool) int {
 	return SmallMoves * p.snap.policy.MovesPerNode
 }
 
-// isSourceSaturated reports whether the range's leader already sends as many replicas as one node may receive. All
-// transfers of a node share its rate, so another one would only occupy a receiver that an idle node could send to.
-func (p *pass) isSourceSaturated(v *view) bool {
-	return v.entry.leader != none && !v.isSmall() && p.snap.nodes[v.entry.leader].sending >= p.snap.policy.MovesPerNode
+// awaitsSource reports whether a repair must wait, because the range's leader already sends as many repairs as one node
+// may receive. All transfers of a node share its rate, so another one would only occupy a receiver that an idle node
+// could send to. Other moves never hold up a repair, and nothing holds up that of a system range.
+func (p *pass) awaitsSource(q *search) bool {
+	v := q.view
+	if q.goal != GoalReplace || q.kind == Witness || v.isSmall() || v.entry.keyspace <= base.KeyspaceSys {
+		return false
+	}
+	return v.entry.leader != none && p.snap.nodes[v.entry.leader].sending >= p.snap.policy.MovesPerNode
 }
 
 // movesLeft returns how many more moves the scheduler may start now.
@@ -448,7 +455,7 @@ func (p *pass) replaceVoterBy(q *search, out slot, cause string) (*proposal, rea
 	switch n := &p.snap.nodes[out]; {
 	case p.movesLeft(q.slow) < 1:
 		return nil, reasonMoveLimit
-	case n.alive() && n.moves >= p.movesPerNode(q.slow), q.goal == GoalReplace && p.isSourceSaturated(v):
+	case n.alive() && n.moves >= p.movesPerNode(q.slow), p.awaitsSource(q):
 		return nil, reasonSourceBusy
 	case !v.keepsQuorum(adds, removes):
 		return nil, p.quorumReason(v)

@@ -96,7 +96,7 @@ type node struct {
 	spans       [spanMeasures]spanSum // the partitioned shards, which shardCopies and shardsLed leave out
 	pools       []pool                // Pools, with the planner's corrections
 	moves       int                   // replicas that are arriving or leaving, in the unit of moveCost
-	sending     int                   // moves of large replicas whose Decision.Source is this node
+	sending     int                   // repairs whose Decision.Source is this node
 	shedding    int                   // number of pools that are almost full
 	overdue     int                   // number of placements whose FailedAfter has passed while the node is suspect
 	slowTooLong bool                  // slow for longer than the policy allows
