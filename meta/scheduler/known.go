@@ -26,6 +26,7 @@ type rangeInfo struct {
 	// The last report of its leader. leader is 0 if unknown.
 	leader    base.NodeID
 	bytes     int64
+	isSized   bool // the last report had a size; a storage that has not measured its copy yet reports 0
 	needs     []allocator.Need
 	load      float64
 	behind    []base.NodeID
@@ -166,7 +167,7 @@ func (s *Scheduler) updatePlanner(id base.RangeID) {
 	out := PlannerRange(r.desc)
 	out.Needs = r.needs
 	out.Leader, out.Bytes, out.Load, out.CopyTime = r.leader, r.bytes, r.load, r.copyTime
-	out.Small = r.reporter != 0 && r.bytes < ReserveSmallBytes && !r.desc.Shard.GetUnsettled()
+	out.Small = r.isSized && r.bytes < ReserveSmallBytes
 	out.Behind, out.Declined, out.Faults = r.behind, r.declined, s.copyFaults(r)
 	out.Busy, out.Refused = s.whyBusy(id, r), s.refusals[id].reasons
 	out.BackingUp, out.Unmeasured = r.backingUp, r.unmeasured || r.desc.Shard.GetUnsettled()
@@ -486,6 +487,7 @@ func (s *Scheduler) updateRange(reporter base.NodeID, m *kvpb.RangeReport) {
 	if m.Bytes > 0 || !m.Descriptor_.Shard.GetUnsettled() { // the size of a new shard is unknown until it leads
 		r.bytes = int64(m.Bytes)
 	}
+	r.isSized = m.Bytes > 0
 	r.reportedLoad, r.behind, r.busy = m.RequestsPerSecond, sortedNodeIDs(m.Behind), m.Busy
 	r.stuck, r.declined = sortedNodeIDs(m.Stuck), sortedNodeIDs(m.Declined)
 	r.copyTime = time.Duration(m.CopyMicros) * time.Microsecond

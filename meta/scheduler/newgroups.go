@@ -40,7 +40,7 @@ func (s *Scheduler) onShardListed(d *metapb.RangeDescriptor) {
 	g.until = s.now.Add(settleTime)
 }
 
-// awaitNewGroups lets the planner balance only if no new group is incomplete.
+// awaitNewGroups lets the planner balance only if no new group is incomplete, and the scheduler is not too new.
 func (s *Scheduler) awaitNewGroups() {
 	maps.DeleteFunc(s.newGroups, func(_ base.KeyspaceID, g *newGroup) bool {
 		maps.DeleteFunc(g.unreported, func(id base.RangeID, _ struct{}) bool {
@@ -48,5 +48,5 @@ func (s *Scheduler) awaitNewGroups() {
 		})
 		return len(g.openEnds)+len(g.unreported) == 0 || s.now >= g.until
 	})
-	s.snap.SetIncomplete(len(s.newGroups) > 0)
+	s.snap.SetIncomplete(len(s.newGroups) > 0 || s.now < s.balanceFrom)
 }

@@ -162,6 +162,7 @@ type Scheduler struct {
 	haveNodes        bool         // SetNodes was called
 	started          bool         // Step was called
 	startedAt        base.Instant // the time of that first call
+	balanceFrom      base.Instant // balancing waits until then, because the first pass was early
 	hasPlanned       bool         // a first pass was made
 	due              bool         // Step has something to do
 	nextPass         base.Instant // time of the next pass

@@ -22,8 +22,13 @@ func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 	s.endSettling()
 	s.applyPendingLoads()
 	s.applyShardLoads()
-	if !s.hasPlanned && (s.isClusterNew() || s.isAnyNodeDraining()) && s.allReported() {
+	switch {
+	case s.hasPlanned || !s.allReported():
+	case s.isClusterNew():
 		s.nextPass = now
+	case s.isAnyNodeDraining():
+		s.nextPass = now
+		s.balanceFrom = s.startedAt.Add(DecideGrace) // the predecessor's decisions are still taking effect
 	}
 	for _, id := range slices.Sorted(maps.Keys(s.pauses)) {
 		if now >= s.pauses[id].until {

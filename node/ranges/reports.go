@@ -130,7 +130,8 @@ func (r *Reports) SetSize(id base.RangeID, bytes int64) {
 	case l.bytes == unknownSize: // the latest version was not reported yet, so it can carry the size
 		l.bytes = bytes
 		r.led[id] = l
-	case changedSignificantly(float64(l.bytes), float64(bytes), float64(l.resolution)):
+	case changedSignificantly(float64(l.bytes), float64(bytes), float64(l.resolution)),
+		l.keyspace.Managed() && l.bytes == 0 && bytes > 0: // the scheduler takes 0 for an unknown size
 		l.bytes = bytes
 		r.record(id, l)
 	}
