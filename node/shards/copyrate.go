@@ -1,6 +1,7 @@
 package shards
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -21,7 +22,8 @@ import (
 // copyRate sets the rate at which one storage copies data to new copies. Each node finds a rate that its clients
 // tolerate. A storage may pace a transfer at either end, so it gets a limit for each. The limit is the lowest of its
 // node's rate and the rates of the nodes at the other ends. A source divides its rate among the nodes that receive from
-// it. That share must not limit what those nodes send, because in a repair all nodes both send and receive.
+// it. That share must not limit what those nodes send, because in a repair all nodes both send and receive. A
+// receiver divides its rate among its sources only while it has lowered that rate.
 type copyRate struct {
 	host     *host
 	registry *registry
@@ -36,6 +38,7 @@ type copyRate struct {
 
 	mu         sync.Mutex
 	own        uint64 // the rate of throttle, in bytes per second; 0 if the storage has none
+	isLowered  bool   // own is below snapshot_rate, for the sake of the clients
 	overloaded string // see scheduler.Throttle.Overloaded
 	// These maps have the recent requests of other nodes, and the recent answers to this node's requests.
 	askers  map[transferEnd]peerRate
@@ -92,6 +95,7 @@ func (r *copyRate) update(copying []shard.ID) {
 	maps.DeleteFunc(r.askers, isOutdated)
 	maps.DeleteFunc(r.answers, isOutdated)
 	r.own = r.throttle.ObserveClients(sample, len(copying)+len(r.askers) > 0, cluster)
+	r.isLowered = r.own < cmp.Or(cluster.GetSnapshotBytesPerSecond(), base.SnapshotBytesPerSecond)
 	wasOverloaded := r.overloaded != ""
 	r.overloaded = r.throttle.Overloaded()
 	rates := shard.CopyRates{Send: int64(r.own), Receive: int64(r.own)}
@@ -166,15 +170,16 @@ func (r *copyRate) ask(end transferEnd) {
 func (r *copyRate) answer(req *nodepb.ReadCopyRateRequest) (bytesPerSecond uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.askers[transferEnd{node: base.NodeID(req.NodeId), isSource: !req.Receives}] = peerRate{at: time.Now()}
-	if !req.Receives {
+	asker := transferEnd{node: base.NodeID(req.NodeId), isSource: !req.Receives}
+	r.askers[asker] = peerRate{at: time.Now()}
+	if asker.isSource && !r.isLowered { // snapshot_rate limits only what a node sends
 		return r.own
 	}
-	var receivers uint64
+	var sharers uint64
 	for end := range r.askers {
-		if !end.isSource {
-			receivers++
+		if end.isSource == asker.isSource {
+			sharers++
 		}
 	}
-	return r.own / receivers
+	return r.own / sharers
 }
