@@ -85,7 +85,7 @@ func (d *moveDriver) Step(ctx context.Context) (schedule, error) {
 		return schedule{}, err
 	}
 	d.retain(r.ops)
-	next := idle
+	next, minPause := idle, time.Duration(0)
 	for _, op := range r.ops {
 		hasOtherDriver := op.Rollout != nil || op.Replacement != nil || op.Scheduled != nil
 		if hasOtherDriver || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
@@ -95,7 +95,12 @@ func (d *moveDriver) Step(ctx context.Context) (schedule, error) {
 			d.cfg.Logger.Info("cannot update an operation; trying again", "id", op.OpId, "error", err)
 		}
 		next.after = min(next.after, d.nextStep(op))
+		if op.Kind == metapb.OperationKind_OPERATION_KIND_DECOMMISSION ||
+			op.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE {
+			minPause = operationPoll // observing these asks many nodes, so a drain must not make that more frequent
+		}
 	}
+	next.after = max(next.after, minPause)
 	return next, nil
 }
 
@@ -119,7 +124,7 @@ func (d *moveDriver) nextStep(op *metapb.Operation) time.Duration {
 	if op.Kind == metapb.OperationKind_OPERATION_KIND_HOLD {
 		return max(d.pace[op.OpId].HoldLeft(op, d.cfg.Store.Now()), operationPoll)
 	}
-	if op.Kind == metapb.OperationKind_OPERATION_KIND_DRAIN && !d.pace[op.OpId].Stalled(d.cfg.Store.Now()) {
+	if op.Kind == metapb.OperationKind_OPERATION_KIND_DRAIN && op.Waiting == "" {
 		return drainPoll
 	}
 	return operationPoll
