@@ -77,9 +77,9 @@ func (*world) Health() ([]*metapb.NodeHealth, base.NodeID, time.Duration) { retu
 
 func (w *world) NodeStatus(context.Context, *clusterpb.NodeStatusRequest) (*clusterpb.NodeStatusResponse, error) {
 	w.surveys.Add(1)
-	events := &clusterpb.ListEventsResponse{}
-	for range w.events.Load() {
-		events.Events = append(events.Events, &clusterpb.Event{})
+	events := &clusterpb.ListEventsResponse{Next: map[uint64]uint64{1: uint64(w.events.Load())}}
+	for i := range w.events.Load() {
+		events.Events = append(events.Events, &clusterpb.Event{NodeId: 1, Seq: uint64(i) + 1})
 	}
 	return &clusterpb.NodeStatusResponse{Events: events}, nil
 }
@@ -232,6 +232,14 @@ func TestFloodOfEventsIsCounted(t *testing.T) {
 		if f := frames[len(frames)-1]; len(f.Events) != maxEvents || f.Omitted != 100_000-maxEvents {
 			t.Errorf("got %d events and %d omitted, want %d and the rest of 100,000",
 				len(f.Events), f.Omitted, maxEvents)
+		}
+		time.Sleep(10 * time.Minute) // the next page makes the sampler read all events again, for its stories
+		var omitted uint64
+		for _, f := range watch(t, c, sampleInterval/2) {
+			omitted += f.Omitted
+		}
+		if omitted > 100_000-maxEvents {
+			t.Errorf("got %d omitted events on a second page, want none counted twice", omitted)
 		}
 	})
 }

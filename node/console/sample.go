@@ -86,9 +86,9 @@ func (s *sampler) run(ctx context.Context) {
 		if !surveying && s.surveyDue() {
 			q := s.nextSurveyRequest()
 			surveying = true
-			inferred, began := s.last.inferred, s.now()
+			inferred, began, cursors := s.last.inferred, s.now(), s.cursors
 			s.running.Go(func() {
-				result := newSurvey(s.cfg.Inspector.Inspect(ctx, q), q.Events.After)
+				result := newSurvey(s.cfg.Inspector.Inspect(ctx, q), cursors)
 				result.inferredBefore, result.began = inferred, began
 				surveys <- result
 			})
@@ -106,7 +106,7 @@ func (s *sampler) idleInterval() time.Duration {
 // takeSample builds the current view. Unless a page is open, it sends nothing to other nodes.
 func (s *sampler) takeSample(ctx context.Context, open bool) *sample {
 	if !open {
-		s.survey, s.stories, s.cursors = &survey{}, stories{}, nil // the next page gets stories from all events
+		s.survey, s.stories = &survey{}, stories{}
 	}
 	s.readRecords(ctx, open)
 	x := &sample{
@@ -216,6 +216,9 @@ func (s *sampler) nextSurveyRequest() inspect.Request {
 		Problems: true,
 		Replicas: s.rangeCount <= maxSurveyedRanges,
 		Events:   &clusterpb.ListEventsRequest{Filter: since, After: s.cursors, Limit: uint32(limit)},
+	}
+	if s.stories.entries == nil { // a page has just been opened, and its stories need the earlier events too
+		q.Events.After = nil
 	}
 	if q.Replicas {
 		q.Shards = s.last.maxGroupShards

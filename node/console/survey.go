@@ -120,12 +120,17 @@ func lagByNode(d *metapb.RangeDescriptor, followers []*clusterpb.FollowerStatus)
 	return lag
 }
 
+// mergeEvents takes the events that follow the given positions, by node. The history has the earlier ones.
 func (s *survey) mergeEvents(after map[uint64]uint64) {
 	s.next = map[uint64]uint64{}
 	maps.Copy(s.next, after)
 	var all []*clusterpb.Event
 	for _, status := range s.nodes {
-		all, s.omitted = append(all, status.Events.GetEvents()...), s.omitted+status.Events.GetOmitted()
+		isKnown := func(e *clusterpb.Event) bool { return e.Seq <= after[e.NodeId] }
+		if !slices.ContainsFunc(status.Events.GetEvents(), isKnown) { // a node omits its oldest events
+			s.omitted += status.Events.GetOmitted()
+		}
+		all = append(all, slices.DeleteFunc(slices.Clone(status.Events.GetEvents()), isKnown)...)
 		maps.Copy(s.next, status.Events.GetNext())
 	}
 	slices.SortFunc(all, func(a, b *clusterpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
