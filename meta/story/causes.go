@@ -176,10 +176,15 @@ func (f *folder) tellBackups(d *draft) Story {
 // takeServer takes an event about the database of a group on a node that keeps running.
 func (f *folder) takeServer(e *clusterpb.Event) {
 	key := subject{aspect: serverOn, node: e.NodeId, text: e.Group}
+	const attached, detached = clusterpb.Kind_KIND_AGENT_ATTACHED, clusterpb.Kind_KIND_AGENT_DETACHED
 	d := f.batches[key]
-	if d != nil && d.steps[len(d.steps)-1].Kind == clusterpb.Kind_KIND_AGENT_DETACHED {
+	switch {
+	case d != nil && d.steps[len(d.steps)-1].Kind == detached:
 		d.add(e) // however long the agent was away
-	} else {
+	case d != nil && d.hasOnly(attached) && e.Kind != attached: // a failure does not begin with the agent's start
+		delete(f.batches, key)
+		fallthrough
+	default:
 		d = f.batch(key, e, aftermath, f.tellServer)
 	}
 	if e.Kind != clusterpb.Kind_KIND_AGENT_ATTACHED {

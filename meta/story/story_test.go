@@ -179,6 +179,17 @@ func TestMissingFactsAreNotInvented(t *testing.T) {
 }
 
 // BenchmarkTell folds a full log: the failure of a node with 10,000 leaders, and the repair of 20,000 copies.
+func TestFailureOfServerDoesNotBeginWithStartOfItsAgent(t *testing.T) {
+	attached := &clusterpb.Event{NodeId: 1, Seq: 1, UnixMicros: 1e6, Group: "pg"}
+	attached.Kind = clusterpb.Kind_KIND_AGENT_ATTACHED
+	stopped := &clusterpb.Event{NodeId: 1, Seq: 2, UnixMicros: 4e6, Group: "pg", Shard: new(uint32(0))}
+	stopped.Kind, stopped.Detail = clusterpb.Kind_KIND_REFUSED, clusterpb.Detail_DETAIL_COPY_STOPPED
+	stories, _ := recording{events: &clusterpb.ListEventsResponse{Events: []*clusterpb.Event{attached, stopped}}}.tell()
+	if len(stories) != 1 || stories[0].Start() != stopped.UnixMicros {
+		t.Errorf("got %+v, want one story that starts when the server has stopped", stories)
+	}
+}
+
 func BenchmarkTell(b *testing.B) {
 	resp := &clusterpb.ListEventsResponse{}
 	add := func(shard int, e *clusterpb.Event) {
