@@ -119,6 +119,10 @@ for name in "${@:2}"; do
 done
 
 if [ "$1" = fix ]; then
+	if (($(cut -d ' ' -f 2 $record | sort -u | wc -l) > 1)); then
+		echo "$record has results for several versions of the product: delete the lines that precede the last" >&2
+		exit 2
+	fi
 	for name in "${@:2}"; do
 		sed -i "/^$name /d" $record
 	done
