@@ -315,8 +315,11 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	if n.view.ID == id && sameForPlanner(n.view, v) {
 		return
 	}
-	if b := n.view; b.ID != id || b.State != v.State || b.Cordoned != v.Cordoned || b.Draining != v.Draining {
+	switch b := n.view; {
+	case b.Draining != v.Draining:
 		s.planSoon()
+	case b.ID != id || b.State != v.State || b.Cordoned != v.Cordoned:
+		s.planWithin(maxDecideSoon) // a node that has just joined would still refuse a reservation
 	}
 	n.view = v
 	s.snap.SetNode(v)

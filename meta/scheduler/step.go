@@ -88,8 +88,12 @@ func (s *Scheduler) allReported() bool {
 
 // planSoon moves the next pass forward, because there may be more to decide.
 func (s *Scheduler) planSoon() {
+	s.planWithin(min(max(time.Duration(len(s.ranges))*decideSoonPerRange, minDecideSoon), maxDecideSoon))
+}
+
+// planWithin makes the next pass follow the previous one after the given interval at the latest.
+func (s *Scheduler) planWithin(interval time.Duration) {
 	if s.hasPlanned {
-		interval := min(max(time.Duration(len(s.ranges))*decideSoonPerRange, minDecideSoon), maxDecideSoon)
 		s.nextPass = min(s.nextPass, max(s.now, s.lastPass.Add(interval)))
 	}
 }

@@ -67,7 +67,8 @@ func features(mode desc.Mode) []feature {
 		refusal: "cannot split its shards",
 		verify: func(c *probed) {
 			c.awaitOutput("exit 0", "shard split orders/0 --hex 80 --wait")
-			c.wantOutput(`(?s)orders/1 +led.*orders/2 +led`, "shard ls orders")
+			// An attempt that a hand-over has cancelled uses up two numbers.
+			c.wantOutput(`(?s)orders/[1-9]\d* +led.*orders/[1-9]\d* +led`, "shard ls orders")
 			c.dropGroup()
 		},
 	}
