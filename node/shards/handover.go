@@ -30,6 +30,7 @@ type handOver struct {
 	target  base.ReplicaID
 	until   time.Time // when the request expires
 	retryAt time.Time // after a failed Yield, requests are ignored until then, so that the shard can serve
+	since   time.Time // of the latest call of start; the successor is asked again if its answer is older
 	forced  bool      // the hand-over proceeds even if the successor has an obstacle
 	release func()    // releases the slot in host.handOvers; idempotent
 	refusal string    // the error of the last PrepareYield; used only by the copy's steps
@@ -97,6 +98,7 @@ func (h *handOver) start(
 	}
 	c.mu.Lock()
 	pending := h.successor() != 0
+	h.since = since
 	c.mu.Unlock()
 	view := c.host.store.View(c.id)
 	if view == nil || view.Descriptor.Shard.Paused || h.blockage.holdsUpHandOver(0 /* to */, false /* forced */) {
@@ -183,8 +185,13 @@ func (h *handOver) endAttempt() {
 // reports whether it did. A fault may also appear during the preparation, so yield calls it twice.
 func (h *handOver) cancelIfUnfit(ctx context.Context, f leadership.Facts, to base.ReplicaID) bool {
 	c := h.copy
-	began := time.Now()
-	obstacle := h.successors.check(ctx, f.Descriptor, to, recently())
+	began, since := time.Now(), recently()
+	c.mu.Lock()
+	if h.since.After(since) { // start ignores older answers, and would choose the same successor again and again
+		since = h.since
+	}
+	c.mu.Unlock()
+	obstacle := h.successors.check(ctx, f.Descriptor, to, since)
 	c.mu.Lock()
 	h.until = h.until.Add(time.Since(began))
 	cancelled := obstacle != "" && !h.forced || h.blockage.explain() != ""
