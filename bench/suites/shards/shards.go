@@ -75,7 +75,7 @@ func Suite() suite.Suite {
 	var o options
 	return suite.Suite{
 		Name:    "shards",
-		Summary: "Pauses of a database's shards, compared with a controller on etcd (15 minutes)",
+		Summary: "Drains, failovers and repairs of a database's shards, compared with a controller on etcd",
 		Method:  method,
 		Rounds:  1,
 		Length:  30 * time.Second,
