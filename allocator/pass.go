@@ -255,7 +255,9 @@ func (s *Snapshot) decision(v *view, change *proposal) Decision {
 	}
 	if change.adds.size > 0 {
 		d.Adds, d.Bytes = s.ids(change.adds.slice()), v.entry.bytes
-		d.Small = v.isSmall()
+		// The load and the bytes of partitioned shards are balanced in turn. If many of them moved at once for their
+		// load, others would have to move back for their bytes.
+		d.Small = v.isSmall() && !(d.Goal == GoalBalance && v.entry.partitioned)
 		copiesData := d.KindOn(d.Adds[0]) != Witness && !change.inPlace
 		if d.Goal == GoalReplace && copiesData && !d.Small {
 			d.Source = s.idOf(v.entry.leader)
