@@ -40,7 +40,7 @@ const (
 	// DecideInterval is the interval between passes of the planner. A pass after a change takes less than 50 ms with a
 	// million ranges.
 	DecideInterval = time.Second
-	// A shorter interval applies after a decision has ended or a drain has begun, so that the next move follows
+	// A shorter interval applies after a decision has ended or a drain has started, so that the next move follows
 	// without a gap. It is decideSoonPerRange × number of ranges, within [minDecideSoon, maxDecideSoon].
 	decideSoonPerRange = 10 * time.Microsecond
 	minDecideSoon      = 50 * time.Millisecond
