@@ -150,7 +150,7 @@ const (
 	// the hand-over of an idle shard.
 	idleHandOvers int64 = 32 // varies in [8, 32]
 	// While a node is drained or stops, up to maxDrainHandOvers busy shards count as one. Concurrent hand-overs share
-	// syncs and messages, so the drain takes a quarter of the time, and each pause half as long again. Only one shard
+	// syncs and messages, so the drain takes a third of the time, and each pause twice as long. Only one shard
 	// for each copiesPerDrainHandOver of the node's copies pauses at once, so that few requests meet a pause.
 	maxDrainHandOvers      = 8
 	copiesPerDrainHandOver = 32 // varies in [1, 32]
