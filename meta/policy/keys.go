@@ -175,7 +175,8 @@ func movementKeys() []Key {
 		numberKey("moves_per_node", "how many replicas may move to or from one node at a time", 1, 64, clusterWide,
 			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).MovesPerNode },
 		).withDetails("A higher value speeds up repairs and decommissioning, but puts more load on the node. A " +
-			"replica below 1MiB counts as a quarter. In a repair, the limit also applies to the copies that a leader sends."),
+			"replica below 1MiB counts as a quarter. In a repair, the limit also applies to the copies that a " +
+			"leader sends."),
 		numberKey("moves", "how many replicas one scheduler may move at a time", 1, 4096, clusterWide,
 			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).Moves },
 		).withDetails("This limit applies in addition to moves_per_node."),

@@ -20,7 +20,7 @@
 //
 //   - Each event is a step of exactly one story, or is routine.
 //   - The order in which events are added, and duplicates, make no difference.
-//   - A warning is never routine. A possible loss of data always has a line of its own kind.
+//   - A warning is never routine. A possible loss of data never shares a line with other kinds of events.
 //   - If a log that may hold steps of a story could not be read, the story says "at least", and gives no duration
 //     that depends on those steps.
 //

@@ -10,8 +10,8 @@ import (
 
 // move is one decision of a scheduler. Either of its events may be missing.
 type move struct {
-	begun, ended *clusterpb.Event
-	running      bool // it has not ended, and its scheduler still runs
+	started, ended *clusterpb.Event
+	running        bool // it has not ended, and its scheduler still runs
 }
 
 // moves are the decisions of one story, in the order of their first events.
@@ -44,9 +44,9 @@ func (f *folder) takeMoves(events []*clusterpb.Event) (rest []*clusterpb.Event) 
 		case e.Move == nil || !e.UserRange && e.OperationId == 0:
 			f.routine = append(f.routine, e)
 		case e.Detail == clusterpb.Detail_DETAIL_BEGUN:
-			open[e.RangeId] = &move{begun: e}
+			open[e.RangeId] = &move{started: e}
 			all = append(all, open[e.RangeId])
-		case open[e.RangeId] != nil && open[e.RangeId].begun.NodeId == e.NodeId:
+		case open[e.RangeId] != nil && open[e.RangeId].started.NodeId == e.NodeId:
 			open[e.RangeId].ended = e
 			delete(open, e.RangeId)
 		default:
@@ -55,7 +55,7 @@ func (f *folder) takeMoves(events []*clusterpb.Event) (rest []*clusterpb.Event) 
 		return true
 	})
 	for _, m := range open {
-		m.running = f.schedulerRuns(m.begun)
+		m.running = f.schedulerRuns(m.started)
 	}
 	latest := map[clusterpb.Move_Purpose]*moveDraft{}
 	for _, m := range all {
@@ -87,7 +87,7 @@ func (f *folder) addMove(m *move, latest map[clusterpb.Move_Purpose]*moveDraft) 
 		}
 	}
 	d.moves, d.until = append(d.moves, m), max(d.until, span.until)
-	for _, step := range []*clusterpb.Event{m.begun, m.ended} {
+	for _, step := range []*clusterpb.Event{m.started, m.ended} {
 		if step != nil {
 			d.add(step)
 		}
@@ -125,17 +125,17 @@ func (f *folder) hasTurn(p period) bool {
 	return i < len(f.turns) && f.turns[i] <= p.until
 }
 
-func (m *move) first() *clusterpb.Event { return cmp.Or(m.begun, m.ended) }
+func (m *move) first() *clusterpb.Event { return cmp.Or(m.started, m.ended) }
 func (m *move) isHandOver() bool        { return m.first().Move.Added+m.first().Move.Removed == 0 }
 
 func (m *move) span() period {
 	switch {
 	case m.running:
-		return period{m.begun.UnixMicros, forever}
+		return period{m.started.UnixMicros, forever}
 	case m.ended != nil:
 		return around(m.ended, 0)
 	}
-	return around(m.begun, 0)
+	return around(m.started, 0)
 }
 
 // split separates the moves of copies from those that only change the leader.
@@ -194,7 +194,7 @@ func (f *folder) mayLackMoves(ms moves, span period) bool {
 	isAlone := !slices.ContainsFunc(f.elections[first.Move.IndexRangeId], span.widen(skew).contains)
 	for _, m := range ms {
 		isAlone = isAlone && m.first().Move.SoleScheduler && m.first().NodeId == first.NodeId
-		if m.begun == nil {
+		if m.started == nil {
 			return true
 		}
 	}
@@ -214,7 +214,7 @@ func (f *folder) tellMoves(d *moveDraft, purpose clusterpb.Move_Purpose) Story {
 	}
 	span := period{forever, ever}
 	for _, m := range d.moves {
-		span = period{min(span.from, m.first().UnixMicros), max(span.until, cmp.Or(m.ended, m.begun).UnixMicros)}
+		span = period{min(span.from, m.first().UnixMicros), max(span.until, cmp.Or(m.ended, m.started).UnixMicros)}
 		s.Ongoing = s.Ongoing || m.running
 	}
 	t := counted.tally()

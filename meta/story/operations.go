@@ -161,12 +161,12 @@ func (f *folder) describeEmptying(op *operationDraft) (text string, incomplete b
 	incomplete = f.mayLackMoves(op.moves, op.span())
 	handOvers := op.with(clusterpb.Detail_DETAIL_HANDED_OVER)
 	moved := slices.Clone(handOvers)
-	var begun []*clusterpb.Event
+	var started []*clusterpb.Event
 	for _, m := range leaders {
 		if m.ended.GetDetail() == clusterpb.Detail_DETAIL_DONE {
 			moved = append(moved, m.ended)
 		} else if m.running {
-			begun = append(begun, m.begun)
+			started = append(started, m.started)
 		}
 	}
 	doing, did, t, noun := "decommissioning", "decommissioned", copies.tally(), "copy"
@@ -175,7 +175,7 @@ func (f *folder) describeEmptying(op *operationDraft) (text string, incomplete b
 		if n := countParts(moved); n > t.done { // only the new leaders have recorded some hand-overs
 			incomplete = incomplete || f.mayLack(op.span(), anyNode)
 		}
-		t = tally{done: countParts(moved), running: countParts(slices.Concat(moved, begun)) - countParts(moved)}
+		t = tally{done: countParts(moved), running: countParts(slices.Concat(moved, started)) - countParts(moved)}
 	}
 	nodes, took := f.nameNodes(op.summary.Nodes), duration(op.summary.ElapsedMicros)
 	switch op.summary.State {
