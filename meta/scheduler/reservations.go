@@ -104,10 +104,10 @@ func (r *Reservations) Reserve(m *kvpb.ReserveRequest, room Capacity, now base.I
 // whyNoRoom returns the reason why another replica is refused, or "". A promise that is renewed is never withdrawn in
 // favour of others.
 func (r *Reservations) whyNoRoom(id base.RangeID, d allocator.Demand, urgent, renewed bool, room Capacity) string {
-	load, ranges := moveCost(d.Bytes), map[base.RangeID]bool{}
+	load, ranges := moveCost(d), map[base.RangeID]bool{}
 	for k, h := range r.promises {
 		if k.id != id && !ranges[k.id] {
-			load += moveCost(h.demand.Bytes)
+			load += moveCost(h.demand)
 			ranges[k.id] = true
 		}
 	}
@@ -129,8 +129,10 @@ func (r *Reservations) whyNoRoom(id base.RangeID, d allocator.Demand, urgent, re
 
 // moveCost returns how much a replica counts against the limit of moves, where a full move is ReserveSmallShare. Almost
 // empty replicas count less, because they arrive within milliseconds, and a new cluster should receive them together.
-func moveCost(bytes int64) int {
-	if bytes < ReserveSmallBytes {
+// A shard of 0 bytes counts in full, because a storage reports that size until it has measured the copy.
+func moveCost(d allocator.Demand) int {
+	isUnmeasured := d.Group != "" && d.Bytes == 0
+	if d.Bytes < ReserveSmallBytes && !isUnmeasured {
 		return 1
 	}
 	return ReserveSmallShare

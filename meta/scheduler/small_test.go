@@ -1,6 +1,7 @@
 package scheduler_test
 
 import (
+	"cmp"
 	"fmt"
 	"testing"
 	"time"
@@ -35,6 +36,77 @@ func TestSmallReplicasShareASlot(t *testing.T) {
 	r = scheduler.NewReservations()
 	if !ask(1, 64<<20) || !ask(2, 1000) || ask(3, 64<<20) || !ask(4, 1000) {
 		t.Error("next to a large and a small replica: want room for another small one, but not for a large one")
+	}
+}
+
+func TestShardOfUnknownSizeReservesFullSlot(t *testing.T) {
+	for bytes, want := range map[uint64]int{0: 2, 1000: 2 * scheduler.ReserveSmallShare} {
+		r, granted := scheduler.NewReservations(), 0
+		for id := uint64(1); id <= 20; id++ {
+			req := &kvpb.ReserveRequest{Scheduler: 1, Seq: id, RangeId: id, Group: "db", Bytes: bytes, TimeoutMicros: 1e6}
+			if r.Reserve(req, scheduler.Capacity{Moves: 2}, base.Instant(time.Second)).Granted {
+				granted++
+			}
+		}
+		if granted != want {
+			t.Errorf("shards of %d bytes: got %d reservations at once, want %d", bytes, granted, want)
+		}
+	}
+}
+
+// newUnevenWorld returns a world in which the first node leads 40 ranges of the given size, and the fourth has none.
+func newUnevenWorld(t *testing.T, bytes uint64) *world {
+	w := newWorld(1, 4)
+	for i := range 40 {
+		d := parse(t, fmt.Sprintf("r%d ks100 [%03d, %03d) gen 5: 1@n1 2@n2 3@n3 next 4", 1000+i, i, i+1))
+		w.addRange(d)
+		w.ranges[base.RangeID(d.RangeId)].bytes = bytes
+	}
+	return w
+}
+
+func TestPlannerTakesNoUnknownSizeForSmall(t *testing.T) {
+	for bytes, wantSmall := range map[uint64]bool{0: false, 1000: true} {
+		w, moves := newUnevenWorld(t, bytes), 0
+		w.watch.event = func(_ int, e scheduler.Event) {
+			if e.Kind != scheduler.Decided || len(e.Decision.Adds) == 0 {
+				return
+			}
+			moves++
+			if e.Decision.Small != wantSmall {
+				t.Errorf("move of %d bytes: got small = %t, want %t", bytes, e.Decision.Small, wantSmall)
+			}
+		}
+		w.scheduler(0)
+		w.run(20 * time.Second)
+		if moves == 0 {
+			t.Errorf("ranges of %d bytes: got no move to the empty node", bytes)
+		}
+	}
+}
+
+// A scheduler that starts early for a drain does not know which moves of its predecessor are still taking effect.
+func TestEarlySchedulerDrainsButDoesNotBalance(t *testing.T) {
+	w := newUnevenWorld(t, 1000)
+	w.ranges[1000].leader = 2
+	w.nodes[2].record.Draining = true
+	began := w.now
+	var firstDrain, firstOther time.Duration
+	w.watch.event = func(_ int, e scheduler.Event) {
+		switch {
+		case e.Kind != scheduler.Decided:
+		case e.Range == 1000:
+			firstDrain = cmp.Or(firstDrain, w.now.Sub(began))
+			w.nodes[2].record.Draining = false
+		default:
+			firstOther = cmp.Or(firstOther, w.now.Sub(began))
+		}
+	}
+	w.scheduler(0)
+	w.run(20 * time.Second)
+	if firstDrain == 0 || firstDrain >= scheduler.DecideGrace || firstOther < scheduler.DecideGrace {
+		t.Errorf("got the drain after %s and balancing after %s, want only the drain within %s:\n%s",
+			firstDrain, firstOther, scheduler.DecideGrace, &w.log)
 	}
 }
 
