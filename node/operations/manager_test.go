@@ -659,3 +659,32 @@ func TestUncordonReleasesNodeFromDrain(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyProgressingDrainIsPolledQuickly(t *testing.T) {
+	for name, c := range map[string]struct {
+		kinds  []metapb.OperationKind
+		waited time.Duration
+		want   time.Duration
+	}{
+		"new drain":              {[]metapb.OperationKind{drain}, 0, drainPoll},
+		"stalled drain":          {[]metapb.OperationKind{drain}, operation.StalledAfter, operationPoll},
+		"drain and decommission": {[]metapb.OperationKind{drain, decommission}, 0, operationPoll},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t, 6, three...)
+			m := w.manager(true)
+			for i, kind := range c.kinds {
+				op := &metapb.Operation{Kind: kind, Nodes: []uint64{uint64(3 + i)}}
+				if _, _, err := m.Begin(t.Context(), op, false); err != nil {
+					t.Fatal(err)
+				}
+			}
+			stepMoves(t, m)
+			w.advance(c.waited)
+			stepMoves(t, m)
+			if next, err := m.moves.Step(t.Context()); err != nil || next.after != c.want {
+				t.Errorf("got the next step after %s, error %v; want %s", next.after, err, c.want)
+			}
+		})
+	}
+}

@@ -262,6 +262,20 @@ func TestReportableChanges(t *testing.T) {
 	}
 }
 
+// The scheduler takes a shard of 0 bytes for one of unknown size, so even a tiny first size matters.
+func TestFirstSizeOfShardIsReported(t *testing.T) {
+	r := newReports()
+	a := &subscriber{index: base.KeyspaceMeta}
+	r.OnReplicaChanged(stateChange(7, base.KeyspaceID(base.FirstFreeID).AsManaged(), 1, raftgroup.Leader))
+	for _, bytes := range []int64{0, 10} {
+		r.SetSize(7, bytes)
+		a.update(r)
+		if got := a.known[7].GetBytes(); got != uint64(bytes) {
+			t.Errorf("got a report of %d bytes, want %d", got, bytes)
+		}
+	}
+}
+
 // The subscriber can tell a node that leads no range from one that it has not heard from.
 func TestReportWithoutRanges(t *testing.T) {
 	r := newReports()
