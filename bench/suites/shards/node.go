@@ -13,6 +13,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strconv"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -33,7 +34,8 @@ type topology struct {
 	ShardCount        int
 	ManagerAddresses  []string // of the Cairn node or the controller in each process
 	DatabaseAddresses []string
-	EtcdEndpoints     []string // empty with Cairn
+	EtcdEndpoints     []string      // empty with Cairn
+	SupportDuration   time.Duration // 0 for the default
 }
 
 func newTopology(nodes, shards int) (topology, error) {
@@ -77,6 +79,8 @@ func (t topology) runNode(ctx context.Context, node int) error {
 		return t.runController(ctx, node, observedDB{db})
 	}
 	embedded, err := cairn.Start(ctx, cairn.Config{
+		SupportDuration: t.SupportDuration,
+
 		Store:  "cairn",
 		Name:   nodeName(node),
 		Listen: t.ManagerAddresses[node],

@@ -52,6 +52,7 @@ type options struct {
 	nodes, shards, followers  int
 	shardBytes, copyRate      int
 	writeInterval, settleTime time.Duration
+	supportDuration           time.Duration
 	parts, managers           []string
 	table                     *report.Table
 }
@@ -90,6 +91,7 @@ func Suite() suite.Suite {
 			f.IntVar(&o.copyRate, "rate", 2<<20, "bytes per second that a node may send in a repair")
 			f.DurationVar(&o.writeInterval, "every", 500*time.Millisecond, "interval between the writes to a shard")
 			f.DurationVar(&o.settleTime, "settle", 15*time.Second, "time without moves that precedes each part")
+			f.DurationVar(&o.supportDuration, "support-duration", 0, "that setting of the nodes (default: Cairn's)")
 		},
 		Run: o.compare,
 	}
@@ -108,6 +110,9 @@ func (o *options) compare(ctx context.Context, env *suite.Env) error {
 	addsNodes := func(part string) bool { return part == "join" || part == "routes" }
 	if slices.Contains(o.parts, "grow") && slices.ContainsFunc(o.parts, addsNodes) {
 		return errors.New("the part grow needs all spare nodes: run join and routes separately")
+	}
+	if i := slices.Index(o.parts, "scale"); i >= 0 && i < len(o.parts)-1 {
+		return errors.New("the part scale leaves a node dead: put it last")
 	}
 	if o.nodes < copiesPerShard || o.shards <= o.nodes || o.followers < 1 {
 		return fmt.Errorf("the suite needs at least %d nodes, more shards than nodes, and a follower", copiesPerShard)
@@ -153,6 +158,7 @@ func (db *database) run(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	db.SupportDuration = db.supportDuration
 	if err := db.manager.start(ctx); err != nil {
 		return err
 	}
