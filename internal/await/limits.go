@@ -15,6 +15,9 @@ const (
 	shardInterval = 50 * time.Millisecond
 	// promiseInterval is the interval at which a wait asks for the promises. Each request reaches all nodes.
 	promiseInterval = 500 * time.Millisecond
+	// excusePeriod is how long the fault of a copy can take to break a promise. The scheduler gets a report within two
+	// seconds, and then excuses the fault for eight.
+	excusePeriod = 10 * time.Second
 	// backupInterval is the interval at which a wait asks for the progress of a backup, which takes seconds at least.
 	backupInterval = 500 * time.Millisecond
 	// maxBackupRequestPause limits the time between two requests for the same backup while the status of its shard does
