@@ -152,7 +152,7 @@ const (
 	// While a node is drained or stops, up to maxDrainHandOvers busy shards count as one. Concurrent hand-overs share
 	// syncs and messages, so the drain takes a third of the time, and each pause twice as long. Only one shard
 	// for each copiesPerDrainHandOver of the node's copies pauses at once, so that few requests meet a pause.
-	maxDrainHandOvers      = 8
+	maxDrainHandOvers      = 4
 	copiesPerDrainHandOver = 32 // varies in [1, 32]
 	// ownerHandOvers is the number of dataless shards that count as one busy shard while their process stops, which
 	// has a deadline. An owner's function that needs longer than ownerSlotTimeout to return does not delay the others,
