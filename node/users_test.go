@@ -232,6 +232,31 @@ func TestMeaningOfPermissions(t *testing.T) {
 		"permission denied")
 }
 
+// A put that succeeds has attached its key before the revoke, which must then be refused.
+func TestRevokeDoesNotDeleteKeyThatIsAttachedAfterItsCheck(t *testing.T) {
+	t.Parallel()
+	c := newSecureNode(t, Config{})
+	admin, ctx := c.admin(0), t.Context()
+	c.permit(admin, "app", authpb.Permission_READWRITE, "rw/")
+	c.addPassword(ctx, admin, "app", "app")
+	app := pb.NewLeaseClient(c.dialAs(0, admin, "app"))
+	for id := int64(1); id <= 50; id++ {
+		c.ensure(errorOf(ctx, c, app.LeaseGrant, &pb.LeaseGrantRequest{ID: id, TTL: 3600}))
+		written := make(chan error)
+		go func() {
+			_, err := pb.NewKVClient(admin).Put(ctx, &pb.PutRequest{Key: []byte("hidden"), Lease: id})
+			written <- err
+		}()
+		_, revoked := app.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: id})
+		if <-written == nil && revoked == nil {
+			t.Fatalf("the revoke of lease %d has deleted a key that its user may not write", id)
+		}
+	}
+	c.ensure(errorOf(ctx, c, app.LeaseGrant, &pb.LeaseGrantRequest{ID: 100, TTL: 3600}))
+	retry(c, pb.NewKVClient(admin).Put, &pb.PutRequest{Key: []byte("rw/k"), Lease: 100})
+	check(t, errorOf(ctx, c, app.LeaseRevoke, &pb.LeaseRevokeRequest{ID: 100}))
+}
+
 const ownLease, readableLease, hiddenLease = 1, 2, 3
 
 func (c *testCluster) checkKeys(cl *clientv3.Client) {

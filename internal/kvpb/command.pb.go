@@ -147,6 +147,7 @@ type Command struct {
 	//	*Command_LeaseAttach
 	//	*Command_LeaseDetach
 	//	*Command_LeaseCheckpoint
+	//	*Command_LeaseConfine
 	//	*Command_ChangeReplicas
 	//	*Command_PublishDescriptor
 	//	*Command_PublishDescriptors
@@ -307,6 +308,15 @@ func (x *Command) GetLeaseCheckpoint() *LeaseCheckpoint {
 	if x != nil {
 		if x, ok := x.Body.(*Command_LeaseCheckpoint); ok {
 			return x.LeaseCheckpoint
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetLeaseConfine() *LeaseConfine {
+	if x != nil {
+		if x, ok := x.Body.(*Command_LeaseConfine); ok {
+			return x.LeaseConfine
 		}
 	}
 	return nil
@@ -527,6 +537,10 @@ type Command_LeaseCheckpoint struct {
 	LeaseCheckpoint *LeaseCheckpoint `protobuf:"bytes,19,opt,name=lease_checkpoint,json=leaseCheckpoint,proto3,oneof"`
 }
 
+type Command_LeaseConfine struct {
+	LeaseConfine *LeaseConfine `protobuf:"bytes,41,opt,name=lease_confine,json=leaseConfine,proto3,oneof"`
+}
+
 type Command_ChangeReplicas struct {
 	ChangeReplicas *ChangeReplicas `protobuf:"bytes,20,opt,name=change_replicas,json=changeReplicas,proto3,oneof"`
 }
@@ -622,6 +636,8 @@ func (*Command_LeaseAttach) isCommand_Body() {}
 func (*Command_LeaseDetach) isCommand_Body() {}
 
 func (*Command_LeaseCheckpoint) isCommand_Body() {}
+
+func (*Command_LeaseConfine) isCommand_Body() {}
 
 func (*Command_ChangeReplicas) isCommand_Body() {}
 
@@ -2233,8 +2249,11 @@ type LeaseRecord struct {
 	Spans           []*LeaseSpan `protobuf:"bytes,4,rep,name=spans,proto3" json:"spans,omitempty"`    // spans outside the anchor range that may have keys of the lease
 	Ending          bool         `protobuf:"varint,5,opt,name=ending,proto3" json:"ending,omitempty"` // a revoke has started: the lease accepts no keys and no keep-alives
 	Expiry          *LeaseExpiry `protobuf:"bytes,6,opt,name=expiry,proto3" json:"expiry,omitempty"`  // unset: a new leader gives the lease its whole TTL
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Advances whenever a range other than the anchor range may begin to accept more keys: with each LeaseAddSpan, and with each split that attaches
+	// the lease. It stays 0 until a LeaseRevoke with `writable` needs it.
+	ScopeVersion  uint64 `protobuf:"varint,7,opt,name=scope_version,json=scopeVersion,proto3" json:"scope_version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LeaseRecord) Reset() {
@@ -2307,6 +2326,13 @@ func (x *LeaseRecord) GetExpiry() *LeaseExpiry {
 		return x.Expiry
 	}
 	return nil
+}
+
+func (x *LeaseRecord) GetScopeVersion() uint64 {
+	if x != nil {
+		return x.ScopeVersion
+	}
+	return 0
 }
 
 // LeaseExpiry limits the time that a new leader gives a lease. No keep-alive is acknowledged while a lease has one.
@@ -2664,6 +2690,51 @@ func (x *LeaseSpan) GetEnd() []byte {
 	return nil
 }
 
+// LeaseSpans is a set of keys: sorted spans that neither overlap nor touch.
+type LeaseSpans struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Spans         []*LeaseSpan           `protobuf:"bytes,1,rep,name=spans,proto3" json:"spans,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseSpans) Reset() {
+	*x = LeaseSpans{}
+	mi := &file_internal_kvpb_command_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseSpans) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseSpans) ProtoMessage() {}
+
+func (x *LeaseSpans) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_command_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseSpans.ProtoReflect.Descriptor instead.
+func (*LeaseSpans) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *LeaseSpans) GetSpans() []*LeaseSpan {
+	if x != nil {
+		return x.Spans
+	}
+	return nil
+}
+
 // LeaseAttachment allows a range to accept keys of a lease that is anchored in another range. It is stored in the range that accepts the keys.
 type LeaseAttachment struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -2675,7 +2746,7 @@ type LeaseAttachment struct {
 
 func (x *LeaseAttachment) Reset() {
 	*x = LeaseAttachment{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[37]
+	mi := &file_internal_kvpb_command_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2687,7 +2758,7 @@ func (x *LeaseAttachment) String() string {
 func (*LeaseAttachment) ProtoMessage() {}
 
 func (x *LeaseAttachment) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[37]
+	mi := &file_internal_kvpb_command_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2700,7 +2771,7 @@ func (x *LeaseAttachment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttachment.ProtoReflect.Descriptor instead.
 func (*LeaseAttachment) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{37}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *LeaseAttachment) GetGrantedRevision() int64 {
@@ -2727,14 +2798,18 @@ type LeaseRevoke struct {
 	Begin           bool                   `protobuf:"varint,3,opt,name=begin,proto3" json:"begin,omitempty"`
 	// Spans in which LeaseDetach was applied since the lease was marked as ending: the spans from the latest LeaseRevokeResponse. If a split of the
 	// anchor range has added a span since, the lease does not end yet. Requires granted_revision.
-	Detached      []*LeaseSpan `protobuf:"bytes,4,rep,name=detached,proto3" json:"detached,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Detached []*LeaseSpan `protobuf:"bytes,4,rep,name=detached,proto3" json:"detached,omitempty"`
+	// The keys that the client may write; unset: all. The command is refused if the lease has any other key in its anchor range. If the lease has
+	// spans, the command takes effect only if confined_version is the lease's scope_version. Otherwise it returns a lease that is not ending.
+	Writable        *LeaseSpans `protobuf:"bytes,5,opt,name=writable,proto3" json:"writable,omitempty"`
+	ConfinedVersion uint64      `protobuf:"varint,6,opt,name=confined_version,json=confinedVersion,proto3" json:"confined_version,omitempty"` // scope_version of the record in all of whose spans LeaseConfine was applied. Requires granted_revision.
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *LeaseRevoke) Reset() {
 	*x = LeaseRevoke{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[38]
+	mi := &file_internal_kvpb_command_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2746,7 +2821,7 @@ func (x *LeaseRevoke) String() string {
 func (*LeaseRevoke) ProtoMessage() {}
 
 func (x *LeaseRevoke) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[38]
+	mi := &file_internal_kvpb_command_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2759,7 +2834,7 @@ func (x *LeaseRevoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevoke.ProtoReflect.Descriptor instead.
 func (*LeaseRevoke) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{38}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *LeaseRevoke) GetId() int64 {
@@ -2790,11 +2865,25 @@ func (x *LeaseRevoke) GetDetached() []*LeaseSpan {
 	return nil
 }
 
+func (x *LeaseRevoke) GetWritable() *LeaseSpans {
+	if x != nil {
+		return x.Writable
+	}
+	return nil
+}
+
+func (x *LeaseRevoke) GetConfinedVersion() uint64 {
+	if x != nil {
+		return x.ConfinedVersion
+	}
+	return 0
+}
+
 type LeaseRevokeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Revision      int64                  `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`                          // of the range after the command
 	Lease         *LeaseRecord           `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`                                 // after the command, or before it if the lease has ended
-	Ended         bool                   `protobuf:"varint,3,opt,name=ended,proto3" json:"ended,omitempty"`                                // false: the lease is ending. Detach it in its spans, then revoke it again with these
+	Ended         bool                   `protobuf:"varint,3,opt,name=ended,proto3" json:"ended,omitempty"`                                // false: detach the lease in its spans if it is ending, and confine it there if not. Then revoke it again
 	Deleted       int64                  `protobuf:"varint,4,opt,name=deleted,proto3" json:"deleted,omitempty"`                            // number of deleted keys, without those of a BulkDelete
 	AnchorEmpty   bool                   `protobuf:"varint,5,opt,name=anchor_empty,json=anchorEmpty,proto3" json:"anchor_empty,omitempty"` // the lease is ending, and has no keys in its anchor range
 	unknownFields protoimpl.UnknownFields
@@ -2803,7 +2892,7 @@ type LeaseRevokeResponse struct {
 
 func (x *LeaseRevokeResponse) Reset() {
 	*x = LeaseRevokeResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[39]
+	mi := &file_internal_kvpb_command_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2815,7 +2904,7 @@ func (x *LeaseRevokeResponse) String() string {
 func (*LeaseRevokeResponse) ProtoMessage() {}
 
 func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[39]
+	mi := &file_internal_kvpb_command_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2828,7 +2917,7 @@ func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeResponse.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{39}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LeaseRevokeResponse) GetRevision() int64 {
@@ -2877,7 +2966,7 @@ type LeaseAddSpan struct {
 
 func (x *LeaseAddSpan) Reset() {
 	*x = LeaseAddSpan{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[40]
+	mi := &file_internal_kvpb_command_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2889,7 +2978,7 @@ func (x *LeaseAddSpan) String() string {
 func (*LeaseAddSpan) ProtoMessage() {}
 
 func (x *LeaseAddSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[40]
+	mi := &file_internal_kvpb_command_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2902,7 +2991,7 @@ func (x *LeaseAddSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAddSpan.ProtoReflect.Descriptor instead.
 func (*LeaseAddSpan) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{40}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LeaseAddSpan) GetId() int64 {
@@ -2928,7 +3017,7 @@ type LeaseAddSpanResponse struct {
 
 func (x *LeaseAddSpanResponse) Reset() {
 	*x = LeaseAddSpanResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[41]
+	mi := &file_internal_kvpb_command_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2940,7 +3029,7 @@ func (x *LeaseAddSpanResponse) String() string {
 func (*LeaseAddSpanResponse) ProtoMessage() {}
 
 func (x *LeaseAddSpanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[41]
+	mi := &file_internal_kvpb_command_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2953,7 +3042,7 @@ func (x *LeaseAddSpanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAddSpanResponse.ProtoReflect.Descriptor instead.
 func (*LeaseAddSpanResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{41}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LeaseAddSpanResponse) GetLease() *LeaseRecord {
@@ -2978,7 +3067,7 @@ type LeaseAttach struct {
 
 func (x *LeaseAttach) Reset() {
 	*x = LeaseAttach{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[42]
+	mi := &file_internal_kvpb_command_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2990,7 +3079,7 @@ func (x *LeaseAttach) String() string {
 func (*LeaseAttach) ProtoMessage() {}
 
 func (x *LeaseAttach) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[42]
+	mi := &file_internal_kvpb_command_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3003,7 +3092,7 @@ func (x *LeaseAttach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttach.ProtoReflect.Descriptor instead.
 func (*LeaseAttach) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{42}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LeaseAttach) GetKey() []byte {
@@ -3050,7 +3139,7 @@ type LeaseAttachResponse struct {
 
 func (x *LeaseAttachResponse) Reset() {
 	*x = LeaseAttachResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[43]
+	mi := &file_internal_kvpb_command_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3062,7 +3151,7 @@ func (x *LeaseAttachResponse) String() string {
 func (*LeaseAttachResponse) ProtoMessage() {}
 
 func (x *LeaseAttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[43]
+	mi := &file_internal_kvpb_command_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3075,7 +3164,7 @@ func (x *LeaseAttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttachResponse.ProtoReflect.Descriptor instead.
 func (*LeaseAttachResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{43}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LeaseAttachResponse) GetAttached() bool {
@@ -3083,6 +3172,120 @@ func (x *LeaseAttachResponse) GetAttached() bool {
 		return x.Attached
 	}
 	return false
+}
+
+// LeaseConfine limits the attachment of a lease to the keys that the client of a revoke may write. It is refused if the lease has any other key under
+// this attachment. Like LeaseDetach, it covers the whole range, and makes the range refuse each LeaseAttach that was started earlier.
+type LeaseConfine struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Key             []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // any key of the range
+	Id              int64                  `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
+	GrantedRevision int64                  `protobuf:"varint,3,opt,name=granted_revision,json=grantedRevision,proto3" json:"granted_revision,omitempty"`
+	Writable        *LeaseSpans            `protobuf:"bytes,4,opt,name=writable,proto3" json:"writable,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *LeaseConfine) Reset() {
+	*x = LeaseConfine{}
+	mi := &file_internal_kvpb_command_proto_msgTypes[45]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseConfine) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseConfine) ProtoMessage() {}
+
+func (x *LeaseConfine) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_command_proto_msgTypes[45]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseConfine.ProtoReflect.Descriptor instead.
+func (*LeaseConfine) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{45}
+}
+
+func (x *LeaseConfine) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *LeaseConfine) GetId() int64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *LeaseConfine) GetGrantedRevision() int64 {
+	if x != nil {
+		return x.GrantedRevision
+	}
+	return 0
+}
+
+func (x *LeaseConfine) GetWritable() *LeaseSpans {
+	if x != nil {
+		return x.Writable
+	}
+	return nil
+}
+
+type LeaseConfineResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	End           []byte                 `protobuf:"bytes,1,opt,name=end,proto3" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseConfineResponse) Reset() {
+	*x = LeaseConfineResponse{}
+	mi := &file_internal_kvpb_command_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseConfineResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseConfineResponse) ProtoMessage() {}
+
+func (x *LeaseConfineResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_command_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseConfineResponse.ProtoReflect.Descriptor instead.
+func (*LeaseConfineResponse) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{46}
+}
+
+func (x *LeaseConfineResponse) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
 }
 
 // LeaseDetach deletes the keys of an ending lease in a range that is not its anchor range, and the lease's attachment to that range. It covers the
@@ -3099,7 +3302,7 @@ type LeaseDetach struct {
 
 func (x *LeaseDetach) Reset() {
 	*x = LeaseDetach{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[44]
+	mi := &file_internal_kvpb_command_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3111,7 +3314,7 @@ func (x *LeaseDetach) String() string {
 func (*LeaseDetach) ProtoMessage() {}
 
 func (x *LeaseDetach) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[44]
+	mi := &file_internal_kvpb_command_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3124,7 +3327,7 @@ func (x *LeaseDetach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDetach.ProtoReflect.Descriptor instead.
 func (*LeaseDetach) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{44}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *LeaseDetach) GetKey() []byte {
@@ -3166,7 +3369,7 @@ type LeaseDetachResponse struct {
 
 func (x *LeaseDetachResponse) Reset() {
 	*x = LeaseDetachResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[45]
+	mi := &file_internal_kvpb_command_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3178,7 +3381,7 @@ func (x *LeaseDetachResponse) String() string {
 func (*LeaseDetachResponse) ProtoMessage() {}
 
 func (x *LeaseDetachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[45]
+	mi := &file_internal_kvpb_command_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3191,7 +3394,7 @@ func (x *LeaseDetachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDetachResponse.ProtoReflect.Descriptor instead.
 func (*LeaseDetachResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{45}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LeaseDetachResponse) GetRevision() int64 {
@@ -3228,7 +3431,7 @@ type SetShardLeader struct {
 
 func (x *SetShardLeader) Reset() {
 	*x = SetShardLeader{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[46]
+	mi := &file_internal_kvpb_command_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3240,7 +3443,7 @@ func (x *SetShardLeader) String() string {
 func (*SetShardLeader) ProtoMessage() {}
 
 func (x *SetShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[46]
+	mi := &file_internal_kvpb_command_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3253,7 +3456,7 @@ func (x *SetShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardLeader.ProtoReflect.Descriptor instead.
 func (*SetShardLeader) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{46}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *SetShardLeader) GetLeader() *metapb.ShardLeader {
@@ -3286,7 +3489,7 @@ type SetShardLeaderResponse struct {
 
 func (x *SetShardLeaderResponse) Reset() {
 	*x = SetShardLeaderResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[47]
+	mi := &file_internal_kvpb_command_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3298,7 +3501,7 @@ func (x *SetShardLeaderResponse) String() string {
 func (*SetShardLeaderResponse) ProtoMessage() {}
 
 func (x *SetShardLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[47]
+	mi := &file_internal_kvpb_command_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3311,7 +3514,7 @@ func (x *SetShardLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardLeaderResponse.ProtoReflect.Descriptor instead.
 func (*SetShardLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{47}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *SetShardLeaderResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -3336,7 +3539,7 @@ type ChangeCopies struct {
 
 func (x *ChangeCopies) Reset() {
 	*x = ChangeCopies{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[48]
+	mi := &file_internal_kvpb_command_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3348,7 +3551,7 @@ func (x *ChangeCopies) String() string {
 func (*ChangeCopies) ProtoMessage() {}
 
 func (x *ChangeCopies) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[48]
+	mi := &file_internal_kvpb_command_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3361,7 +3564,7 @@ func (x *ChangeCopies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeCopies.ProtoReflect.Descriptor instead.
 func (*ChangeCopies) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{48}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ChangeCopies) GetExpectedGeneration() uint64 {
@@ -3419,7 +3622,7 @@ type ChangeShard struct {
 
 func (x *ChangeShard) Reset() {
 	*x = ChangeShard{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[49]
+	mi := &file_internal_kvpb_command_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3431,7 +3634,7 @@ func (x *ChangeShard) String() string {
 func (*ChangeShard) ProtoMessage() {}
 
 func (x *ChangeShard) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[49]
+	mi := &file_internal_kvpb_command_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3444,7 +3647,7 @@ func (x *ChangeShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeShard.ProtoReflect.Descriptor instead.
 func (*ChangeShard) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{49}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ChangeShard) GetPaused() bool {
@@ -3538,7 +3741,7 @@ type RecoverMembers struct {
 
 func (x *RecoverMembers) Reset() {
 	*x = RecoverMembers{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[50]
+	mi := &file_internal_kvpb_command_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3550,7 +3753,7 @@ func (x *RecoverMembers) String() string {
 func (*RecoverMembers) ProtoMessage() {}
 
 func (x *RecoverMembers) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[50]
+	mi := &file_internal_kvpb_command_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3563,7 +3766,7 @@ func (x *RecoverMembers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverMembers.ProtoReflect.Descriptor instead.
 func (*RecoverMembers) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{50}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RecoverMembers) GetSurvivor() uint64 {
@@ -3606,7 +3809,7 @@ type RaiseFloor struct {
 
 func (x *RaiseFloor) Reset() {
 	*x = RaiseFloor{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[51]
+	mi := &file_internal_kvpb_command_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3618,7 +3821,7 @@ func (x *RaiseFloor) String() string {
 func (*RaiseFloor) ProtoMessage() {}
 
 func (x *RaiseFloor) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[51]
+	mi := &file_internal_kvpb_command_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3631,7 +3834,7 @@ func (x *RaiseFloor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseFloor.ProtoReflect.Descriptor instead.
 func (*RaiseFloor) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{51}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RaiseFloor) GetEpoch() uint64 {
@@ -3668,7 +3871,7 @@ type MarkReplacement struct {
 
 func (x *MarkReplacement) Reset() {
 	*x = MarkReplacement{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[52]
+	mi := &file_internal_kvpb_command_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3680,7 +3883,7 @@ func (x *MarkReplacement) String() string {
 func (*MarkReplacement) ProtoMessage() {}
 
 func (x *MarkReplacement) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[52]
+	mi := &file_internal_kvpb_command_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3693,7 +3896,7 @@ func (x *MarkReplacement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkReplacement.ProtoReflect.Descriptor instead.
 func (*MarkReplacement) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{52}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *MarkReplacement) GetMark() *metapb.ReplacementMark {
@@ -3733,7 +3936,7 @@ type ChangeShardResponse struct {
 
 func (x *ChangeShardResponse) Reset() {
 	*x = ChangeShardResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[53]
+	mi := &file_internal_kvpb_command_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3745,7 +3948,7 @@ func (x *ChangeShardResponse) String() string {
 func (*ChangeShardResponse) ProtoMessage() {}
 
 func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[53]
+	mi := &file_internal_kvpb_command_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3758,7 +3961,7 @@ func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeShardResponse.ProtoReflect.Descriptor instead.
 func (*ChangeShardResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{53}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ChangeShardResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -3779,7 +3982,7 @@ type TxnID struct {
 
 func (x *TxnID) Reset() {
 	*x = TxnID{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[54]
+	mi := &file_internal_kvpb_command_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3791,7 +3994,7 @@ func (x *TxnID) String() string {
 func (*TxnID) ProtoMessage() {}
 
 func (x *TxnID) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[54]
+	mi := &file_internal_kvpb_command_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3804,7 +4007,7 @@ func (x *TxnID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnID.ProtoReflect.Descriptor instead.
 func (*TxnID) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{54}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *TxnID) GetNode() uint64 {
@@ -3844,7 +4047,7 @@ type TxnPrepare struct {
 
 func (x *TxnPrepare) Reset() {
 	*x = TxnPrepare{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[55]
+	mi := &file_internal_kvpb_command_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3856,7 +4059,7 @@ func (x *TxnPrepare) String() string {
 func (*TxnPrepare) ProtoMessage() {}
 
 func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[55]
+	mi := &file_internal_kvpb_command_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3869,7 +4072,7 @@ func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnPrepare.ProtoReflect.Descriptor instead.
 func (*TxnPrepare) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{55}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *TxnPrepare) GetId() *TxnID {
@@ -3955,7 +4158,7 @@ type TxnPrepareResponse struct {
 
 func (x *TxnPrepareResponse) Reset() {
 	*x = TxnPrepareResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[56]
+	mi := &file_internal_kvpb_command_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3967,7 +4170,7 @@ func (x *TxnPrepareResponse) String() string {
 func (*TxnPrepareResponse) ProtoMessage() {}
 
 func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[56]
+	mi := &file_internal_kvpb_command_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3980,7 +4183,7 @@ func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnPrepareResponse.ProtoReflect.Descriptor instead.
 func (*TxnPrepareResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{56}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *TxnPrepareResponse) GetCeiling() int64 {
@@ -4028,7 +4231,7 @@ type TxnRefusal struct {
 
 func (x *TxnRefusal) Reset() {
 	*x = TxnRefusal{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[57]
+	mi := &file_internal_kvpb_command_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4040,7 +4243,7 @@ func (x *TxnRefusal) String() string {
 func (*TxnRefusal) ProtoMessage() {}
 
 func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[57]
+	mi := &file_internal_kvpb_command_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4053,7 +4256,7 @@ func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRefusal.ProtoReflect.Descriptor instead.
 func (*TxnRefusal) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{57}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *TxnRefusal) GetOp() uint32 {
@@ -4090,7 +4293,7 @@ type TxnIntent struct {
 
 func (x *TxnIntent) Reset() {
 	*x = TxnIntent{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[58]
+	mi := &file_internal_kvpb_command_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4102,7 +4305,7 @@ func (x *TxnIntent) String() string {
 func (*TxnIntent) ProtoMessage() {}
 
 func (x *TxnIntent) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[58]
+	mi := &file_internal_kvpb_command_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4115,7 +4318,7 @@ func (x *TxnIntent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnIntent.ProtoReflect.Descriptor instead.
 func (*TxnIntent) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{58}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *TxnIntent) GetPrepare() *TxnPrepare {
@@ -4185,7 +4388,7 @@ type TxnLock struct {
 
 func (x *TxnLock) Reset() {
 	*x = TxnLock{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[59]
+	mi := &file_internal_kvpb_command_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4197,7 +4400,7 @@ func (x *TxnLock) String() string {
 func (*TxnLock) ProtoMessage() {}
 
 func (x *TxnLock) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[59]
+	mi := &file_internal_kvpb_command_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4210,7 +4413,7 @@ func (x *TxnLock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnLock.ProtoReflect.Descriptor instead.
 func (*TxnLock) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{59}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *TxnLock) GetStart() []byte {
@@ -4245,7 +4448,7 @@ type TxnOutcome struct {
 
 func (x *TxnOutcome) Reset() {
 	*x = TxnOutcome{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[60]
+	mi := &file_internal_kvpb_command_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4257,7 +4460,7 @@ func (x *TxnOutcome) String() string {
 func (*TxnOutcome) ProtoMessage() {}
 
 func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[60]
+	mi := &file_internal_kvpb_command_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4270,7 +4473,7 @@ func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnOutcome.ProtoReflect.Descriptor instead.
 func (*TxnOutcome) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{60}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *TxnOutcome) GetRevision() int64 {
@@ -4300,7 +4503,7 @@ type TxnResolve struct {
 
 func (x *TxnResolve) Reset() {
 	*x = TxnResolve{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[61]
+	mi := &file_internal_kvpb_command_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4312,7 +4515,7 @@ func (x *TxnResolve) String() string {
 func (*TxnResolve) ProtoMessage() {}
 
 func (x *TxnResolve) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[61]
+	mi := &file_internal_kvpb_command_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4325,7 +4528,7 @@ func (x *TxnResolve) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResolve.ProtoReflect.Descriptor instead.
 func (*TxnResolve) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{61}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *TxnResolve) GetId() *TxnID {
@@ -4369,7 +4572,7 @@ type TxnResolveResponse struct {
 
 func (x *TxnResolveResponse) Reset() {
 	*x = TxnResolveResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[62]
+	mi := &file_internal_kvpb_command_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4381,7 +4584,7 @@ func (x *TxnResolveResponse) String() string {
 func (*TxnResolveResponse) ProtoMessage() {}
 
 func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[62]
+	mi := &file_internal_kvpb_command_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4394,7 +4597,7 @@ func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResolveResponse.ProtoReflect.Descriptor instead.
 func (*TxnResolveResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{62}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *TxnResolveResponse) GetResolved() bool {
@@ -4436,7 +4639,7 @@ type TxnRecords struct {
 
 func (x *TxnRecords) Reset() {
 	*x = TxnRecords{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[63]
+	mi := &file_internal_kvpb_command_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4448,7 +4651,7 @@ func (x *TxnRecords) String() string {
 func (*TxnRecords) ProtoMessage() {}
 
 func (x *TxnRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[63]
+	mi := &file_internal_kvpb_command_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4461,7 +4664,7 @@ func (x *TxnRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRecords.ProtoReflect.Descriptor instead.
 func (*TxnRecords) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{63}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *TxnRecords) GetRecords() []*TxnResolve {
@@ -4482,7 +4685,7 @@ type TxnForget struct {
 
 func (x *TxnForget) Reset() {
 	*x = TxnForget{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[64]
+	mi := &file_internal_kvpb_command_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4494,7 +4697,7 @@ func (x *TxnForget) String() string {
 func (*TxnForget) ProtoMessage() {}
 
 func (x *TxnForget) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[64]
+	mi := &file_internal_kvpb_command_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4507,7 +4710,7 @@ func (x *TxnForget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnForget.ProtoReflect.Descriptor instead.
 func (*TxnForget) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{64}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *TxnForget) GetId() *TxnID {
@@ -4532,7 +4735,7 @@ type TxnForgetResponse struct {
 
 func (x *TxnForgetResponse) Reset() {
 	*x = TxnForgetResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[65]
+	mi := &file_internal_kvpb_command_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4544,7 +4747,7 @@ func (x *TxnForgetResponse) String() string {
 func (*TxnForgetResponse) ProtoMessage() {}
 
 func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[65]
+	mi := &file_internal_kvpb_command_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4557,7 +4760,7 @@ func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnForgetResponse.ProtoReflect.Descriptor instead.
 func (*TxnForgetResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{65}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{68}
 }
 
 // Convert takes the only range of a single keyspace to the next or previous stage of its conversion. It has no effect if the range is at that stage, and is
@@ -4571,7 +4774,7 @@ type Convert struct {
 
 func (x *Convert) Reset() {
 	*x = Convert{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[66]
+	mi := &file_internal_kvpb_command_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4583,7 +4786,7 @@ func (x *Convert) String() string {
 func (*Convert) ProtoMessage() {}
 
 func (x *Convert) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[66]
+	mi := &file_internal_kvpb_command_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4596,7 +4799,7 @@ func (x *Convert) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Convert.ProtoReflect.Descriptor instead.
 func (*Convert) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{66}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *Convert) GetTo() metapb.Conversion {
@@ -4615,7 +4818,7 @@ type ConvertResponse struct {
 
 func (x *ConvertResponse) Reset() {
 	*x = ConvertResponse{}
-	mi := &file_internal_kvpb_command_proto_msgTypes[67]
+	mi := &file_internal_kvpb_command_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4627,7 +4830,7 @@ func (x *ConvertResponse) String() string {
 func (*ConvertResponse) ProtoMessage() {}
 
 func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_command_proto_msgTypes[67]
+	mi := &file_internal_kvpb_command_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4640,7 +4843,7 @@ func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConvertResponse.ProtoReflect.Descriptor instead.
 func (*ConvertResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{67}
+	return file_internal_kvpb_command_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ConvertResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -4654,7 +4857,7 @@ var File_internal_kvpb_command_proto protoreflect.FileDescriptor
 
 const file_internal_kvpb_command_proto_rawDesc = "" +
 	"\n" +
-	"\x1binternal/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\"\xf1\r\n" +
+	"\x1binternal/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\"\xb3\x0e\n" +
 	"\aCommand\x12\x1d\n" +
 	"\n" +
 	"now_micros\x18\x01 \x01(\x03R\tnowMicros\x12!\n" +
@@ -4672,7 +4875,8 @@ const file_internal_kvpb_command_proto_rawDesc = "" +
 	"\x0elease_add_span\x18\x10 \x01(\v2\x19.cairn.kv.v1.LeaseAddSpanH\x00R\fleaseAddSpan\x12=\n" +
 	"\flease_attach\x18\x11 \x01(\v2\x18.cairn.kv.v1.LeaseAttachH\x00R\vleaseAttach\x12=\n" +
 	"\flease_detach\x18\x12 \x01(\v2\x18.cairn.kv.v1.LeaseDetachH\x00R\vleaseDetach\x12I\n" +
-	"\x10lease_checkpoint\x18\x13 \x01(\v2\x1c.cairn.kv.v1.LeaseCheckpointH\x00R\x0fleaseCheckpoint\x12F\n" +
+	"\x10lease_checkpoint\x18\x13 \x01(\v2\x1c.cairn.kv.v1.LeaseCheckpointH\x00R\x0fleaseCheckpoint\x12@\n" +
+	"\rlease_confine\x18) \x01(\v2\x19.cairn.kv.v1.LeaseConfineH\x00R\fleaseConfine\x12F\n" +
 	"\x0fchange_replicas\x18\x14 \x01(\v2\x1b.cairn.kv.v1.ChangeReplicasH\x00R\x0echangeReplicas\x12O\n" +
 	"\x12publish_descriptor\x18\x15 \x01(\v2\x1e.cairn.kv.v1.PublishDescriptorH\x00R\x11publishDescriptor\x12R\n" +
 	"\x13publish_descriptors\x18( \x01(\v2\x1f.cairn.kv.v1.PublishDescriptorsH\x00R\x12publishDescriptors\x12*\n" +
@@ -4808,14 +5012,15 @@ const file_internal_kvpb_command_proto_rawDesc = "" +
 	"\x03ttl\x18\x02 \x01(\x03R\x03ttl\"`\n" +
 	"\x12LeaseGrantResponse\x12.\n" +
 	"\x05lease\x18\x01 \x01(\v2\x18.cairn.kv.v1.LeaseRecordR\x05lease\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x03R\brevision\"\xd2\x01\n" +
+	"\brevision\x18\x02 \x01(\x03R\brevision\"\xf7\x01\n" +
 	"\vLeaseRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x03R\x02id\x12\x10\n" +
 	"\x03ttl\x18\x02 \x01(\x03R\x03ttl\x12)\n" +
 	"\x10granted_revision\x18\x03 \x01(\x03R\x0fgrantedRevision\x12,\n" +
 	"\x05spans\x18\x04 \x03(\v2\x16.cairn.kv.v1.LeaseSpanR\x05spans\x12\x16\n" +
 	"\x06ending\x18\x05 \x01(\bR\x06ending\x120\n" +
-	"\x06expiry\x18\x06 \x01(\v2\x18.cairn.kv.v1.LeaseExpiryR\x06expiry\"y\n" +
+	"\x06expiry\x18\x06 \x01(\v2\x18.cairn.kv.v1.LeaseExpiryR\x06expiry\x12#\n" +
+	"\rscope_version\x18\a \x01(\x04R\fscopeVersion\"y\n" +
 	"\vLeaseExpiry\x12\x1b\n" +
 	"\bat_nanos\x18\x01 \x01(\x03H\x00R\aatNanos\x12)\n" +
 	"\x0fremaining_nanos\x18\x02 \x01(\x03H\x00R\x0eremainingNanos\x12\x1a\n" +
@@ -4838,15 +5043,20 @@ const file_internal_kvpb_command_proto_rawDesc = "" +
 	"\x17LeaseCheckpointResponse\"3\n" +
 	"\tLeaseSpan\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
-	"\x03end\x18\x02 \x01(\fR\x03end\"j\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\":\n" +
+	"\n" +
+	"LeaseSpans\x12,\n" +
+	"\x05spans\x18\x01 \x03(\v2\x16.cairn.kv.v1.LeaseSpanR\x05spans\"j\n" +
 	"\x0fLeaseAttachment\x12)\n" +
 	"\x10granted_revision\x18\x01 \x01(\x03R\x0fgrantedRevision\x12,\n" +
-	"\x05spans\x18\x02 \x03(\v2\x16.cairn.kv.v1.LeaseSpanR\x05spans\"\x92\x01\n" +
+	"\x05spans\x18\x02 \x03(\v2\x16.cairn.kv.v1.LeaseSpanR\x05spans\"\xf2\x01\n" +
 	"\vLeaseRevoke\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x03R\x02id\x12)\n" +
 	"\x10granted_revision\x18\x02 \x01(\x03R\x0fgrantedRevision\x12\x14\n" +
 	"\x05begin\x18\x03 \x01(\bR\x05begin\x122\n" +
-	"\bdetached\x18\x04 \x03(\v2\x16.cairn.kv.v1.LeaseSpanR\bdetached\"\xb4\x01\n" +
+	"\bdetached\x18\x04 \x03(\v2\x16.cairn.kv.v1.LeaseSpanR\bdetached\x123\n" +
+	"\bwritable\x18\x05 \x01(\v2\x17.cairn.kv.v1.LeaseSpansR\bwritable\x12)\n" +
+	"\x10confined_version\x18\x06 \x01(\x04R\x0fconfinedVersion\"\xb4\x01\n" +
 	"\x13LeaseRevokeResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12.\n" +
 	"\x05lease\x18\x02 \x01(\v2\x18.cairn.kv.v1.LeaseRecordR\x05lease\x12\x14\n" +
@@ -4865,7 +5075,14 @@ const file_internal_kvpb_command_proto_rawDesc = "" +
 	"\x11observed_revision\x18\x04 \x01(\x03R\x10observedRevision\x12*\n" +
 	"\x04span\x18\x05 \x01(\v2\x16.cairn.kv.v1.LeaseSpanR\x04span\"1\n" +
 	"\x13LeaseAttachResponse\x12\x1a\n" +
-	"\battached\x18\x01 \x01(\bR\battached\"\x8a\x01\n" +
+	"\battached\x18\x01 \x01(\bR\battached\"\x90\x01\n" +
+	"\fLeaseConfine\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\x03R\x02id\x12)\n" +
+	"\x10granted_revision\x18\x03 \x01(\x03R\x0fgrantedRevision\x123\n" +
+	"\bwritable\x18\x04 \x01(\v2\x17.cairn.kv.v1.LeaseSpansR\bwritable\"(\n" +
+	"\x14LeaseConfineResponse\x12\x10\n" +
+	"\x03end\x18\x01 \x01(\fR\x03end\"\x8a\x01\n" +
 	"\vLeaseDetach\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x03R\x02id\x12)\n" +
@@ -5020,7 +5237,7 @@ func file_internal_kvpb_command_proto_rawDescGZIP() []byte {
 }
 
 var file_internal_kvpb_command_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_internal_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
+var file_internal_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
 var file_internal_kvpb_command_proto_goTypes = []any{
 	(PrepareMode)(0),                    // 0: cairn.kv.v1.PrepareMode
 	(CompareResult)(0),                  // 1: cairn.kv.v1.CompareResult
@@ -5061,138 +5278,145 @@ var file_internal_kvpb_command_proto_goTypes = []any{
 	(*CheckpointedLease)(nil),           // 36: cairn.kv.v1.CheckpointedLease
 	(*LeaseCheckpointResponse)(nil),     // 37: cairn.kv.v1.LeaseCheckpointResponse
 	(*LeaseSpan)(nil),                   // 38: cairn.kv.v1.LeaseSpan
-	(*LeaseAttachment)(nil),             // 39: cairn.kv.v1.LeaseAttachment
-	(*LeaseRevoke)(nil),                 // 40: cairn.kv.v1.LeaseRevoke
-	(*LeaseRevokeResponse)(nil),         // 41: cairn.kv.v1.LeaseRevokeResponse
-	(*LeaseAddSpan)(nil),                // 42: cairn.kv.v1.LeaseAddSpan
-	(*LeaseAddSpanResponse)(nil),        // 43: cairn.kv.v1.LeaseAddSpanResponse
-	(*LeaseAttach)(nil),                 // 44: cairn.kv.v1.LeaseAttach
-	(*LeaseAttachResponse)(nil),         // 45: cairn.kv.v1.LeaseAttachResponse
-	(*LeaseDetach)(nil),                 // 46: cairn.kv.v1.LeaseDetach
-	(*LeaseDetachResponse)(nil),         // 47: cairn.kv.v1.LeaseDetachResponse
-	(*SetShardLeader)(nil),              // 48: cairn.kv.v1.SetShardLeader
-	(*SetShardLeaderResponse)(nil),      // 49: cairn.kv.v1.SetShardLeaderResponse
-	(*ChangeCopies)(nil),                // 50: cairn.kv.v1.ChangeCopies
-	(*ChangeShard)(nil),                 // 51: cairn.kv.v1.ChangeShard
-	(*RecoverMembers)(nil),              // 52: cairn.kv.v1.RecoverMembers
-	(*RaiseFloor)(nil),                  // 53: cairn.kv.v1.RaiseFloor
-	(*MarkReplacement)(nil),             // 54: cairn.kv.v1.MarkReplacement
-	(*ChangeShardResponse)(nil),         // 55: cairn.kv.v1.ChangeShardResponse
-	(*TxnID)(nil),                       // 56: cairn.kv.v1.TxnID
-	(*TxnPrepare)(nil),                  // 57: cairn.kv.v1.TxnPrepare
-	(*TxnPrepareResponse)(nil),          // 58: cairn.kv.v1.TxnPrepareResponse
-	(*TxnRefusal)(nil),                  // 59: cairn.kv.v1.TxnRefusal
-	(*TxnIntent)(nil),                   // 60: cairn.kv.v1.TxnIntent
-	(*TxnLock)(nil),                     // 61: cairn.kv.v1.TxnLock
-	(*TxnOutcome)(nil),                  // 62: cairn.kv.v1.TxnOutcome
-	(*TxnResolve)(nil),                  // 63: cairn.kv.v1.TxnResolve
-	(*TxnResolveResponse)(nil),          // 64: cairn.kv.v1.TxnResolveResponse
-	(*TxnRecords)(nil),                  // 65: cairn.kv.v1.TxnRecords
-	(*TxnForget)(nil),                   // 66: cairn.kv.v1.TxnForget
-	(*TxnForgetResponse)(nil),           // 67: cairn.kv.v1.TxnForgetResponse
-	(*Convert)(nil),                     // 68: cairn.kv.v1.Convert
-	(*ConvertResponse)(nil),             // 69: cairn.kv.v1.ConvertResponse
-	(*metapb.RangeDescriptor)(nil),      // 70: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),        // 71: cairn.meta.v1.ShardPosition
-	(*metapb.ShardLeader)(nil),          // 72: cairn.meta.v1.ShardLeader
-	(*metapb.Replica)(nil),              // 73: cairn.meta.v1.Replica
-	(metapb.ShardAcks)(0),               // 74: cairn.meta.v1.ShardAcks
-	(*metapb.ReplacementMark)(nil),      // 75: cairn.meta.v1.ReplacementMark
-	(metapb.Conversion)(0),              // 76: cairn.meta.v1.Conversion
+	(*LeaseSpans)(nil),                  // 39: cairn.kv.v1.LeaseSpans
+	(*LeaseAttachment)(nil),             // 40: cairn.kv.v1.LeaseAttachment
+	(*LeaseRevoke)(nil),                 // 41: cairn.kv.v1.LeaseRevoke
+	(*LeaseRevokeResponse)(nil),         // 42: cairn.kv.v1.LeaseRevokeResponse
+	(*LeaseAddSpan)(nil),                // 43: cairn.kv.v1.LeaseAddSpan
+	(*LeaseAddSpanResponse)(nil),        // 44: cairn.kv.v1.LeaseAddSpanResponse
+	(*LeaseAttach)(nil),                 // 45: cairn.kv.v1.LeaseAttach
+	(*LeaseAttachResponse)(nil),         // 46: cairn.kv.v1.LeaseAttachResponse
+	(*LeaseConfine)(nil),                // 47: cairn.kv.v1.LeaseConfine
+	(*LeaseConfineResponse)(nil),        // 48: cairn.kv.v1.LeaseConfineResponse
+	(*LeaseDetach)(nil),                 // 49: cairn.kv.v1.LeaseDetach
+	(*LeaseDetachResponse)(nil),         // 50: cairn.kv.v1.LeaseDetachResponse
+	(*SetShardLeader)(nil),              // 51: cairn.kv.v1.SetShardLeader
+	(*SetShardLeaderResponse)(nil),      // 52: cairn.kv.v1.SetShardLeaderResponse
+	(*ChangeCopies)(nil),                // 53: cairn.kv.v1.ChangeCopies
+	(*ChangeShard)(nil),                 // 54: cairn.kv.v1.ChangeShard
+	(*RecoverMembers)(nil),              // 55: cairn.kv.v1.RecoverMembers
+	(*RaiseFloor)(nil),                  // 56: cairn.kv.v1.RaiseFloor
+	(*MarkReplacement)(nil),             // 57: cairn.kv.v1.MarkReplacement
+	(*ChangeShardResponse)(nil),         // 58: cairn.kv.v1.ChangeShardResponse
+	(*TxnID)(nil),                       // 59: cairn.kv.v1.TxnID
+	(*TxnPrepare)(nil),                  // 60: cairn.kv.v1.TxnPrepare
+	(*TxnPrepareResponse)(nil),          // 61: cairn.kv.v1.TxnPrepareResponse
+	(*TxnRefusal)(nil),                  // 62: cairn.kv.v1.TxnRefusal
+	(*TxnIntent)(nil),                   // 63: cairn.kv.v1.TxnIntent
+	(*TxnLock)(nil),                     // 64: cairn.kv.v1.TxnLock
+	(*TxnOutcome)(nil),                  // 65: cairn.kv.v1.TxnOutcome
+	(*TxnResolve)(nil),                  // 66: cairn.kv.v1.TxnResolve
+	(*TxnResolveResponse)(nil),          // 67: cairn.kv.v1.TxnResolveResponse
+	(*TxnRecords)(nil),                  // 68: cairn.kv.v1.TxnRecords
+	(*TxnForget)(nil),                   // 69: cairn.kv.v1.TxnForget
+	(*TxnForgetResponse)(nil),           // 70: cairn.kv.v1.TxnForgetResponse
+	(*Convert)(nil),                     // 71: cairn.kv.v1.Convert
+	(*ConvertResponse)(nil),             // 72: cairn.kv.v1.ConvertResponse
+	(*metapb.RangeDescriptor)(nil),      // 73: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),        // 74: cairn.meta.v1.ShardPosition
+	(*metapb.ShardLeader)(nil),          // 75: cairn.meta.v1.ShardLeader
+	(*metapb.Replica)(nil),              // 76: cairn.meta.v1.Replica
+	(metapb.ShardAcks)(0),               // 77: cairn.meta.v1.ShardAcks
+	(*metapb.ReplacementMark)(nil),      // 78: cairn.meta.v1.ReplacementMark
+	(metapb.Conversion)(0),              // 79: cairn.meta.v1.Conversion
 }
 var file_internal_kvpb_command_proto_depIdxs = []int32{
 	30, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
-	40, // 1: cairn.kv.v1.Command.lease_revoke:type_name -> cairn.kv.v1.LeaseRevoke
-	42, // 2: cairn.kv.v1.Command.lease_add_span:type_name -> cairn.kv.v1.LeaseAddSpan
-	44, // 3: cairn.kv.v1.Command.lease_attach:type_name -> cairn.kv.v1.LeaseAttach
-	46, // 4: cairn.kv.v1.Command.lease_detach:type_name -> cairn.kv.v1.LeaseDetach
+	41, // 1: cairn.kv.v1.Command.lease_revoke:type_name -> cairn.kv.v1.LeaseRevoke
+	43, // 2: cairn.kv.v1.Command.lease_add_span:type_name -> cairn.kv.v1.LeaseAddSpan
+	45, // 3: cairn.kv.v1.Command.lease_attach:type_name -> cairn.kv.v1.LeaseAttach
+	49, // 4: cairn.kv.v1.Command.lease_detach:type_name -> cairn.kv.v1.LeaseDetach
 	35, // 5: cairn.kv.v1.Command.lease_checkpoint:type_name -> cairn.kv.v1.LeaseCheckpoint
-	6,  // 6: cairn.kv.v1.Command.change_replicas:type_name -> cairn.kv.v1.ChangeReplicas
-	23, // 7: cairn.kv.v1.Command.publish_descriptor:type_name -> cairn.kv.v1.PublishDescriptor
-	25, // 8: cairn.kv.v1.Command.publish_descriptors:type_name -> cairn.kv.v1.PublishDescriptors
-	7,  // 9: cairn.kv.v1.Command.split:type_name -> cairn.kv.v1.Split
-	21, // 10: cairn.kv.v1.Command.bump_revision:type_name -> cairn.kv.v1.BumpRevision
-	10, // 11: cairn.kv.v1.Command.freeze:type_name -> cairn.kv.v1.Freeze
-	13, // 12: cairn.kv.v1.Command.merge:type_name -> cairn.kv.v1.Merge
-	15, // 13: cairn.kv.v1.Command.abort_merge:type_name -> cairn.kv.v1.AbortMerge
-	17, // 14: cairn.kv.v1.Command.unfreeze:type_name -> cairn.kv.v1.Unfreeze
-	19, // 15: cairn.kv.v1.Command.subsumed:type_name -> cairn.kv.v1.Subsumed
-	27, // 16: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
-	5,  // 17: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
-	48, // 18: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
-	51, // 19: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
-	57, // 20: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
-	63, // 21: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
-	66, // 22: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
-	68, // 23: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
-	50, // 24: cairn.kv.v1.Command.change_copies:type_name -> cairn.kv.v1.ChangeCopies
-	3,  // 25: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
-	70, // 26: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	8,  // 27: cairn.kv.v1.Split.stop:type_name -> cairn.kv.v1.ShardStop
-	71, // 28: cairn.kv.v1.ShardStop.position:type_name -> cairn.meta.v1.ShardPosition
-	70, // 29: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 30: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 31: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	8,  // 32: cairn.kv.v1.Freeze.stop:type_name -> cairn.kv.v1.ShardStop
-	12, // 33: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
-	70, // 34: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	12, // 35: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
-	8,  // 36: cairn.kv.v1.Merge.stop:type_name -> cairn.kv.v1.ShardStop
-	70, // 37: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 38: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 39: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 40: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 41: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 42: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 43: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 44: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 45: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	32, // 46: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	38, // 47: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
-	33, // 48: cairn.kv.v1.LeaseRecord.expiry:type_name -> cairn.kv.v1.LeaseExpiry
-	34, // 49: cairn.kv.v1.LeaseCheckpoint.clock:type_name -> cairn.kv.v1.LeaseClock
-	36, // 50: cairn.kv.v1.LeaseCheckpoint.leases:type_name -> cairn.kv.v1.CheckpointedLease
-	38, // 51: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
-	38, // 52: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
-	32, // 53: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	38, // 54: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
-	32, // 55: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	38, // 56: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
-	38, // 57: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
-	38, // 58: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
-	72, // 59: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
-	70, // 60: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	73, // 61: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
-	74, // 62: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
-	71, // 63: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	54, // 64: cairn.kv.v1.ChangeShard.replacement:type_name -> cairn.kv.v1.MarkReplacement
-	53, // 65: cairn.kv.v1.ChangeShard.floor:type_name -> cairn.kv.v1.RaiseFloor
-	52, // 66: cairn.kv.v1.ChangeShard.recover:type_name -> cairn.kv.v1.RecoverMembers
-	71, // 67: cairn.kv.v1.RaiseFloor.position:type_name -> cairn.meta.v1.ShardPosition
-	75, // 68: cairn.kv.v1.MarkReplacement.mark:type_name -> cairn.meta.v1.ReplacementMark
-	70, // 69: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	56, // 70: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
-	46, // 71: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
-	0,  // 72: cairn.kv.v1.TxnPrepare.mode:type_name -> cairn.kv.v1.PrepareMode
-	1,  // 73: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
-	59, // 74: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
-	32, // 75: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	57, // 76: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
-	61, // 77: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
-	62, // 78: cairn.kv.v1.TxnIntent.outcome:type_name -> cairn.kv.v1.TxnOutcome
-	60, // 79: cairn.kv.v1.TxnIntent.others:type_name -> cairn.kv.v1.TxnIntent
-	56, // 80: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
-	62, // 81: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
-	62, // 82: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
-	63, // 83: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
-	56, // 84: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
-	76, // 85: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
-	70, // 86: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	87, // [87:87] is the sub-list for method output_type
-	87, // [87:87] is the sub-list for method input_type
-	87, // [87:87] is the sub-list for extension type_name
-	87, // [87:87] is the sub-list for extension extendee
-	0,  // [0:87] is the sub-list for field type_name
+	47, // 6: cairn.kv.v1.Command.lease_confine:type_name -> cairn.kv.v1.LeaseConfine
+	6,  // 7: cairn.kv.v1.Command.change_replicas:type_name -> cairn.kv.v1.ChangeReplicas
+	23, // 8: cairn.kv.v1.Command.publish_descriptor:type_name -> cairn.kv.v1.PublishDescriptor
+	25, // 9: cairn.kv.v1.Command.publish_descriptors:type_name -> cairn.kv.v1.PublishDescriptors
+	7,  // 10: cairn.kv.v1.Command.split:type_name -> cairn.kv.v1.Split
+	21, // 11: cairn.kv.v1.Command.bump_revision:type_name -> cairn.kv.v1.BumpRevision
+	10, // 12: cairn.kv.v1.Command.freeze:type_name -> cairn.kv.v1.Freeze
+	13, // 13: cairn.kv.v1.Command.merge:type_name -> cairn.kv.v1.Merge
+	15, // 14: cairn.kv.v1.Command.abort_merge:type_name -> cairn.kv.v1.AbortMerge
+	17, // 15: cairn.kv.v1.Command.unfreeze:type_name -> cairn.kv.v1.Unfreeze
+	19, // 16: cairn.kv.v1.Command.subsumed:type_name -> cairn.kv.v1.Subsumed
+	27, // 17: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
+	5,  // 18: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
+	51, // 19: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
+	54, // 20: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
+	60, // 21: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
+	66, // 22: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
+	69, // 23: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
+	71, // 24: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
+	53, // 25: cairn.kv.v1.Command.change_copies:type_name -> cairn.kv.v1.ChangeCopies
+	3,  // 26: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
+	73, // 27: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	8,  // 28: cairn.kv.v1.Split.stop:type_name -> cairn.kv.v1.ShardStop
+	74, // 29: cairn.kv.v1.ShardStop.position:type_name -> cairn.meta.v1.ShardPosition
+	73, // 30: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // 31: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // 32: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	8,  // 33: cairn.kv.v1.Freeze.stop:type_name -> cairn.kv.v1.ShardStop
+	12, // 34: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
+	73, // 35: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	12, // 36: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
+	8,  // 37: cairn.kv.v1.Merge.stop:type_name -> cairn.kv.v1.ShardStop
+	73, // 38: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // 39: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // 40: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // 41: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // 42: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // 43: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // 44: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // 45: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // 46: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	32, // 47: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	38, // 48: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
+	33, // 49: cairn.kv.v1.LeaseRecord.expiry:type_name -> cairn.kv.v1.LeaseExpiry
+	34, // 50: cairn.kv.v1.LeaseCheckpoint.clock:type_name -> cairn.kv.v1.LeaseClock
+	36, // 51: cairn.kv.v1.LeaseCheckpoint.leases:type_name -> cairn.kv.v1.CheckpointedLease
+	38, // 52: cairn.kv.v1.LeaseSpans.spans:type_name -> cairn.kv.v1.LeaseSpan
+	38, // 53: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
+	38, // 54: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
+	39, // 55: cairn.kv.v1.LeaseRevoke.writable:type_name -> cairn.kv.v1.LeaseSpans
+	32, // 56: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	38, // 57: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
+	32, // 58: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	38, // 59: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
+	39, // 60: cairn.kv.v1.LeaseConfine.writable:type_name -> cairn.kv.v1.LeaseSpans
+	38, // 61: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
+	38, // 62: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
+	75, // 63: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
+	73, // 64: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	76, // 65: cairn.kv.v1.ChangeCopies.replicas:type_name -> cairn.meta.v1.Replica
+	77, // 66: cairn.kv.v1.ChangeCopies.acks:type_name -> cairn.meta.v1.ShardAcks
+	74, // 67: cairn.kv.v1.ChangeShard.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	57, // 68: cairn.kv.v1.ChangeShard.replacement:type_name -> cairn.kv.v1.MarkReplacement
+	56, // 69: cairn.kv.v1.ChangeShard.floor:type_name -> cairn.kv.v1.RaiseFloor
+	55, // 70: cairn.kv.v1.ChangeShard.recover:type_name -> cairn.kv.v1.RecoverMembers
+	74, // 71: cairn.kv.v1.RaiseFloor.position:type_name -> cairn.meta.v1.ShardPosition
+	78, // 72: cairn.kv.v1.MarkReplacement.mark:type_name -> cairn.meta.v1.ReplacementMark
+	73, // 73: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 74: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
+	49, // 75: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
+	0,  // 76: cairn.kv.v1.TxnPrepare.mode:type_name -> cairn.kv.v1.PrepareMode
+	1,  // 77: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
+	62, // 78: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
+	32, // 79: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	60, // 80: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
+	64, // 81: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
+	65, // 82: cairn.kv.v1.TxnIntent.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	63, // 83: cairn.kv.v1.TxnIntent.others:type_name -> cairn.kv.v1.TxnIntent
+	59, // 84: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
+	65, // 85: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	65, // 86: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
+	66, // 87: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
+	59, // 88: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
+	79, // 89: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
+	73, // 90: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	91, // [91:91] is the sub-list for method output_type
+	91, // [91:91] is the sub-list for method input_type
+	91, // [91:91] is the sub-list for extension type_name
+	91, // [91:91] is the sub-list for extension extendee
+	0,  // [0:91] is the sub-list for field type_name
 }
 
 func init() { file_internal_kvpb_command_proto_init() }
@@ -5211,6 +5435,7 @@ func file_internal_kvpb_command_proto_init() {
 		(*Command_LeaseAttach)(nil),
 		(*Command_LeaseDetach)(nil),
 		(*Command_LeaseCheckpoint)(nil),
+		(*Command_LeaseConfine)(nil),
 		(*Command_ChangeReplicas)(nil),
 		(*Command_PublishDescriptor)(nil),
 		(*Command_PublishDescriptors)(nil),
@@ -5235,15 +5460,15 @@ func file_internal_kvpb_command_proto_init() {
 		(*LeaseExpiry_AtNanos)(nil),
 		(*LeaseExpiry_RemainingNanos)(nil),
 	}
-	file_internal_kvpb_command_proto_msgTypes[48].OneofWrappers = []any{}
-	file_internal_kvpb_command_proto_msgTypes[49].OneofWrappers = []any{}
+	file_internal_kvpb_command_proto_msgTypes[51].OneofWrappers = []any{}
+	file_internal_kvpb_command_proto_msgTypes[52].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_kvpb_command_proto_rawDesc), len(file_internal_kvpb_command_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   68,
+			NumMessages:   71,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

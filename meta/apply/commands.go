@@ -125,6 +125,10 @@ var commandKinds = map[reflect.Type]*commandKind{
 		apply:    func(p *pass, c input) (cmdResult, error) { return p.leaseDetach(c.GetLeaseDetach(), c.Command) },
 		response: empty[kvpb.LeaseDetachResponse],
 	},
+	reflect.TypeFor[*kvpb.Command_LeaseConfine](): {
+		apply:    func(p *pass, c input) (cmdResult, error) { return p.leaseConfine(c.GetLeaseConfine(), c.Command) },
+		response: empty[kvpb.LeaseConfineResponse],
+	},
 	reflect.TypeFor[*kvpb.Command_LeaseCheckpoint](): {
 		apply: func(p *pass, c input) (cmdResult, error) { return p.leaseCheckpoint(c.GetLeaseCheckpoint()) },
 	},

@@ -101,6 +101,11 @@ func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, e
 	if refusal, err := p.checkLeaseUnlocked(c.Id, cmd); refusal != nil || err != nil {
 		return cmdResult{refusal: refusal}, err
 	}
+	if result, err := p.checkRevoke(rec, c, cmd); err != nil {
+		return cmdResult{}, err
+	} else if result != nil {
+		return *result, nil
+	}
 	detached := rec.Ending && c.GrantedRevision == rec.GrantedRevision && sameSpans(rec.Spans, c.Detached)
 	if c.Begin || len(rec.Spans) > 0 && !detached {
 		if !rec.Ending {
@@ -156,7 +161,8 @@ func (p *pass) leaseAddSpan(c *kvpb.LeaseAddSpan) (cmdResult, error) {
 		return refused(fmt.Errorf("invalid span [%q, %q)", c.GetSpan().GetStart(), c.GetSpan().GetEnd()))
 	}
 	spans := addSpan(rec.Spans, c.Span, maxLeaseSpans)
-	if !sameSpans(rec.Spans, spans) {
+	advanced := advanceScope(rec)
+	if advanced || !sameSpans(rec.Spans, spans) {
 		rec.Spans = spans
 		if err := p.setLease(rec); err != nil {
 			return cmdResult{}, err

@@ -117,6 +117,7 @@ func (p *pass) splitAnchored(id int64, hasKeys [2]bool, left, right *metapb.Rang
 	}
 	span := &kvpb.LeaseSpan{Start: nonAnchor.Start, End: nonAnchor.End}
 	rec.Spans = addSpan(rec.Spans, span, maxLeaseSpans)
+	advanceScope(rec)
 	if err := writeLease(p.batch, p.id, rec); err != nil || rec.Ending {
 		return err
 	}

@@ -68,7 +68,7 @@ func (s *leaseService) LeaseRevoke(ctx context.Context, req *pb.LeaseRevokeReque
 	if err := s.api.node.Parts().Maintenance.Admit(ctx, false /* addsData */); err != nil {
 		return nil, err
 	}
-	revision, err := leases.Revoke(ctx, ks, req.ID)
+	revision, err := leases.Revoke(ctx, ks, req.ID, service.PassOf(ctx).Writable())
 	if err != nil {
 		return nil, err
 	}

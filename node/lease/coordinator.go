@@ -59,9 +59,10 @@ func (c Coordinator) Grant(id, ttl int64) (*kvpb.LeaseGrantResponse, error) {
 	return msg.(*kvpb.LeaseGrantResponse), nil
 }
 
-// Revoke ends a lease and deletes its keys. It returns a revision that is not below that of the deletion.
-func (c Coordinator) Revoke(id int64) (revision int64, err error) {
-	resp, err := c.revoke(&kvpb.LeaseRevoke{Id: id})
+// Revoke ends a lease and deletes its keys. It returns a revision that is not below that of the deletion. If
+// writable is not nil and the lease has any other key, Revoke fails with etcd's error for a missing permission.
+func (c Coordinator) Revoke(id int64, writable *kvpb.LeaseSpans) (revision int64, err error) {
+	resp, err := c.beginRevoke(&kvpb.LeaseRevoke{Id: id, Writable: writable})
 	if err != nil || resp.Ended {
 		return resp.GetRevision(), err
 	}
@@ -69,6 +70,48 @@ func (c Coordinator) Revoke(id int64) (revision int64, err error) {
 		return 0, &base.Ambiguous{Cause: err} // the lease is marked as ending, so its anchor range will end it
 	}
 	return revision, nil
+}
+
+// beginRevoke ends a lease, or marks it as ending. If the anchor range asks for it, beginRevoke first confines the
+// lease to the writable keys in its other ranges.
+func (c Coordinator) beginRevoke(req *kvpb.LeaseRevoke) (*kvpb.LeaseRevokeResponse, error) {
+	for rounds := 0; ; rounds++ {
+		resp, err := c.revoke(req)
+		if err != nil || req.Writable == nil || resp.Ended || resp.Lease.Ending {
+			return resp, err
+		}
+		if rounds == leaseConfineRounds {
+			return nil, &base.Throttled{What: "revoking a lease that is being attached", RetryAfter: base.ThrottleRetry}
+		}
+		l := resp.Lease
+		errs := make([]error, len(l.Spans))
+		c.Each(len(errs), func(i int) { errs[i] = c.confine(l, l.Spans[i], req.Writable) })
+		if err := cmp.Or(errs...); err != nil {
+			return nil, err
+		}
+		req = &kvpb.LeaseRevoke{
+			Id:              l.Id,
+			GrantedRevision: l.GrantedRevision,
+			Writable:        req.Writable,
+			ConfinedVersion: l.ScopeVersion,
+		}
+	}
+}
+
+// confine confines a lease to the writable keys in every range of a span.
+func (c Coordinator) confine(l *kvpb.LeaseRecord, span *kvpb.LeaseSpan, writable *kvpb.LeaseSpans) error {
+	for key := span.Start; ; {
+		msg, err := c.Propose(key, &kvpb.Command{Body: &kvpb.Command_LeaseConfine{LeaseConfine: &kvpb.LeaseConfine{
+			Key: key, Id: l.Id, GrantedRevision: l.GrantedRevision, Writable: writable,
+		}}})
+		if err != nil {
+			return err
+		}
+		key = msg.(*kvpb.LeaseConfineResponse).End
+		if len(key) == 0 || len(span.End) > 0 && bytes.Compare(key, span.End) >= 0 {
+			return nil
+		}
+	}
 }
 
 func (c Coordinator) revoke(req *kvpb.LeaseRevoke) (*kvpb.LeaseRevokeResponse, error) {

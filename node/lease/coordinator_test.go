@@ -23,7 +23,7 @@ func (busyRanges) DetachAll(*kvpb.LeaseRecord) (int64, error) {
 }
 
 func TestRevokeIsAmbiguousOnceLeaseIsEnding(t *testing.T) {
-	_, err := lease.Coordinator{Executor: busyRanges{}}.Revoke(1)
+	_, err := lease.Coordinator{Executor: busyRanges{}}.Revoke(1, nil /* writable */)
 	if _, ambiguous := errors.AsType[*base.Ambiguous](err); !ambiguous {
 		t.Errorf("got %v, want an ambiguous outcome, because the lease will end", err)
 	}

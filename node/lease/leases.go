@@ -133,9 +133,11 @@ func (l *Leases) Grant(ctx context.Context, ks base.KeyspaceID, id, ttl int64) (
 	return l.coordinator(ctx, ks).Grant(id, ttl)
 }
 
-// Revoke ends a lease and deletes its keys. It returns a revision that is not below that of the deletion.
-func (l *Leases) Revoke(ctx context.Context, ks base.KeyspaceID, id int64) (revision int64, err error) {
-	return l.coordinator(ctx, ks).Revoke(id)
+// Revoke ends a lease and deletes its keys. See Coordinator.Revoke.
+func (l *Leases) Revoke(
+	ctx context.Context, ks base.KeyspaceID, id int64, writable *kvpb.LeaseSpans,
+) (revision int64, err error) {
+	return l.coordinator(ctx, ks).Revoke(id, writable)
 }
 
 // EndLease implements Cluster.

@@ -130,7 +130,7 @@ func TestLeaseHasKeysInSeveralRanges(t *testing.T) {
 	if want := []string{"0a", "1a", "1b", "2a", "3a"}; err != nil || fmt.Sprintf("%s", held) != fmt.Sprint(want) {
 		t.Errorf("Keys() = %s, %v; want %s", held, err, want)
 	}
-	if _, err := c.leases[2].Revoke(c.Context(), sharded, id); err != nil {
+	if _, err := c.leases[2].Revoke(c.Context(), sharded, id, nil /* writable */); err != nil {
 		t.Fatal(err)
 	}
 	if got := c.keys(); !slices.Equal(got, []string{"2b"}) {
@@ -141,7 +141,7 @@ func TestLeaseHasKeysInSeveralRanges(t *testing.T) {
 			t.Errorf("put of %s with a revoked lease = %v, want lease not found", key, err)
 		}
 	}
-	if _, err := c.leases[3].Revoke(c.Context(), sharded, id); !lease.IsNotFound(err) {
+	if _, err := c.leases[3].Revoke(c.Context(), sharded, id, nil /* writable */); !lease.IsNotFound(err) {
 		t.Errorf("second Revoke() = %v, want lease not found", err)
 	}
 	// A new lease with the same ID is independent of the old one.
@@ -395,7 +395,7 @@ func TestRevocationIsCompletedAfterCrash(t *testing.T) {
 				crash()
 				return routertest.Lose
 			})
-			_, err := c.leases[3].Revoke(revoker, sharded, id)
+			_, err := c.leases[3].Revoke(revoker, sharded, id, nil /* writable */)
 			if step == 0 {
 				if err == nil {
 					t.Error("Revoke() succeeded although its first step was lost")

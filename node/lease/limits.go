@@ -8,6 +8,9 @@ const (
 	// lease's anchor range reports the end of the lease as soon as the first detachment starts, so the second attempt
 	// nearly always learns that the lease is gone. The constant also limits the retries of keep-alives after splits.
 	leaseAttachTries = 4
+	// leaseConfineRounds limits how often a revoke confines a lease that is attached again meanwhile. Each round can
+	// cost a concurrent write one attempt, so the limit is below leaseAttachTries.
+	leaseConfineRounds = leaseAttachTries - 1
 	// maxParallelSteps limits the parallel attachments of one write. Few transactions name more leases or ranges.
 	maxParallelSteps = 16 // varies in [2, 16]
 	// leaseAttachRefusals limits the retries after a range refused an attachment. A range tracks detachments by groups

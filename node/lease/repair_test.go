@@ -63,7 +63,7 @@ func TestNoKeyOutlivesItsLeaseAfterRecovery(t *testing.T) {
 		info, err := c.leases[1].TimeToLive(c.Context(), sharded, spanLost)
 		return err == nil && eval.LeaseSpanHas(info.Lease.GetSpans(), []byte("1-span-lost"))
 	})
-	_, err := c.leases[1].Revoke(c.Context(), sharded, spanLost)
+	_, err := c.leases[1].Revoke(c.Context(), sharded, spanLost, nil /* writable */)
 	must(t, err)
 	if got := c.keys(); !slices.Equal(got, []string{"1-intact"}) {
 		t.Errorf("keys after the revoke = %s, want only 1-intact", got)

@@ -28,7 +28,7 @@ func TestLeaseEndsAtOneRevision(t *testing.T) {
 				puts.Success = append(puts.Success, putOp(key, id))
 			}
 			must(t, c.txn(3, keys[0], puts))
-			_, err := c.leases[2].Revoke(c.Context(), sharded, id)
+			_, err := c.leases[2].Revoke(c.Context(), sharded, id, nil /* writable */)
 			must(t, err)
 			c.requireDeletedTogether(keys)
 			for _, key := range keys {
@@ -54,7 +54,7 @@ func TestLeaseInTooManyRangesEndsRangeByRange(t *testing.T) {
 	}
 	coordinator := c.leases[1].Coordinator(c.Context(), sharded)
 	coordinator.Executor = tooManyRanges{coordinator.Executor}
-	_, err := coordinator.Revoke(id)
+	_, err := coordinator.Revoke(id, nil /* writable */)
 	must(t, err)
 	if got := c.keys(); len(got) != 0 {
 		t.Errorf("keys = %s, want none", got)

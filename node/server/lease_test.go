@@ -47,7 +47,7 @@ func (f *fakeLeases) Grant(_ context.Context, ks base.KeyspaceID, id, ttl int64)
 	return &kvpb.LeaseGrantResponse{Lease: &kvpb.LeaseRecord{Id: id, Ttl: ttl}, Revision: fakeRevision}, f.err
 }
 
-func (f *fakeLeases) Revoke(_ context.Context, _ base.KeyspaceID, id int64) (int64, error) {
+func (f *fakeLeases) Revoke(_ context.Context, _ base.KeyspaceID, id int64, _ *kvpb.LeaseSpans) (int64, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.ttls[id] == 0 {

@@ -71,7 +71,7 @@ type Router interface {
 // it.
 type Leases interface {
 	Grant(ctx context.Context, ks base.KeyspaceID, id, ttl int64) (*kvpb.LeaseGrantResponse, error)
-	Revoke(ctx context.Context, ks base.KeyspaceID, id int64) (revision int64, err error)
+	Revoke(ctx context.Context, ks base.KeyspaceID, id int64, writable *kvpb.LeaseSpans) (revision int64, err error)
 	KeepAlive(
 		ctx context.Context, ks base.KeyspaceID, ids []int64, onResult func(at int, k lease.KeepAliveResult) error,
 	) error

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -306,6 +307,9 @@ func (p *Pass) KeyspaceName() string { return p.keyspaceName }
 // End ends a call with the status that the client gets.
 func (p *Pass) End(err error) {
 	p.release()
+	if _, revokes := p.Request.(*pb.LeaseRevokeRequest); revokes && errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
+		p.guard.audit.recordRefusal(p, p.Request, err) // a range has refused it; see Writable
+	}
 	p.guard.audit.recordCall(p, err)
 }
 

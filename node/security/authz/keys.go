@@ -11,6 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // footprint is what a request may touch, in any of its branches.
@@ -70,6 +71,20 @@ func (p *Pass) Check(ctx context.Context, req any) error {
 		}
 	}
 	return nil
+}
+
+// Writable returns the keys that the caller may write, or nil if it may write all. A revoke needs them, because a lease
+// can get further keys after Check.
+func (p *Pass) Writable() *kvpb.LeaseSpans {
+	d := p.latestDecision.Load()
+	if d.permissions&Root != 0 || d.write.containsAll(allKeys) {
+		return nil
+	}
+	writable := &kvpb.LeaseSpans{}
+	for _, s := range d.write {
+		writable.Spans = append(writable.Spans, &kvpb.LeaseSpan{Start: s.start, End: s.end})
+	}
+	return writable
 }
 
 // firstForbidden returns a span of a footprint that the caller may not read or write, if there is one.
