@@ -131,7 +131,7 @@ func (n *Node) addReplicationParts(m *member) error {
 	}
 	m.router = router.New(router.Config{
 		Node: self, CreatedMicros: id.ClusterCreatedUnixMicros, UnixMicros: n.clock.EarliestMicros,
-		Tracer: n.tracer, Logger: log, Budget: n.budget,
+		Tracer: n.tracer, Logger: log, Budget: n.budget, Compactions: n.engine,
 	}, m.store, m.transport, n.registry)
 	return nil
 }

@@ -41,7 +41,7 @@ func EncodeError(err error) *kvpb.Error {
 		}
 	case errors.As(err, &throttled):
 		e.Code, e.Message = kvpb.ErrorCode_ERROR_CODE_THROTTLED, throttled.What
-		e.RetryAfterMicros = uint64(throttled.RetryAfter.Microseconds())
+		e.RetryAfterMicros, e.Lasting = uint64(throttled.RetryAfter.Microseconds()), throttled.Lasting
 	case errors.Is(err, base.ErrStopped):
 		// The request had no effect, and another replica may become leader.
 		e.Code = kvpb.ErrorCode_ERROR_CODE_NOT_LEADER
@@ -82,7 +82,11 @@ func DecodeError(e *kvpb.Error) error {
 	case kvpb.ErrorCode_ERROR_CODE_AMBIGUOUS:
 		return &base.Ambiguous{Cause: ambiguousCause(e.Message)}
 	case kvpb.ErrorCode_ERROR_CODE_THROTTLED:
-		return &base.Throttled{What: e.Message, RetryAfter: time.Duration(e.RetryAfterMicros) * time.Microsecond}
+		return &base.Throttled{
+			What:       e.Message,
+			RetryAfter: time.Duration(e.RetryAfterMicros) * time.Microsecond,
+			Lasting:    e.Lasting,
+		}
 	case kvpb.ErrorCode_ERROR_CODE_REFUSED:
 		if code := codes.Code(e.GrpcCode); code != codes.OK {
 			return status.Error(code, e.Message)

@@ -101,6 +101,7 @@ func (e *Fenced) Error() string { return e.Reason }
 type Throttled struct {
 	What       string
 	RetryAfter time.Duration
+	Lasting    bool // the cause may last for seconds
 }
 
 func (e *Throttled) Error() string {

@@ -97,6 +97,7 @@ const (
 	RequestKind_REQUEST_KIND_PING           RequestKind = 21 // no body; the response shows that the node is alive
 	RequestKind_REQUEST_KIND_TXN_ACTIVE     RequestKind = 22 // body: cairn.kv.v1.TxnID; response: google.protobuf.BoolValue, whether its coordinator makes progress
 	RequestKind_REQUEST_KIND_DISK_SHORT     RequestKind = 25 // body: google.protobuf.BoolValue, whether the sender is short of disk space
+	RequestKind_REQUEST_KIND_STORE_LAGS     RequestKind = 26 // body: google.protobuf.BoolValue, whether the sender's store is about to block all writes
 )
 
 // Enum value maps for RequestKind.
@@ -114,6 +115,7 @@ var (
 		21: "REQUEST_KIND_PING",
 		22: "REQUEST_KIND_TXN_ACTIVE",
 		25: "REQUEST_KIND_DISK_SHORT",
+		26: "REQUEST_KIND_STORE_LAGS",
 	}
 	RequestKind_value = map[string]int32{
 		"REQUEST_KIND_UNSPECIFIED":    0,
@@ -128,6 +130,7 @@ var (
 		"REQUEST_KIND_PING":           21,
 		"REQUEST_KIND_TXN_ACTIVE":     22,
 		"REQUEST_KIND_DISK_SHORT":     25,
+		"REQUEST_KIND_STORE_LAGS":     26,
 	}
 )
 
@@ -1596,12 +1599,13 @@ type ChecksumResponse struct {
 	Compacted   int64                   `protobuf:"varint,3,opt,name=compacted,proto3" json:"compacted,omitempty"`  // current compaction revision
 	// False if nothing was hashed, because the generation differs, or the range is compacted above the requested compaction revision.
 	Hashed        bool             `protobuf:"varint,4,opt,name=hashed,proto3" json:"hashed,omitempty"`
-	End           bool             `protobuf:"varint,5,opt,name=end,proto3" json:"end,omitempty"`           // this is the last page
-	Reached       *VersionPosition `protobuf:"bytes,6,opt,name=reached,proto3" json:"reached,omitempty"`    // last version of this page: `after` of the next request; unset with `end`
-	State         []byte           `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`        // hash state for the next page
-	Sum           uint64           `protobuf:"fixed64,8,opt,name=sum,proto3" json:"sum,omitempty"`          // hash of all pages so far
-	Versions      uint64           `protobuf:"varint,9,opt,name=versions,proto3" json:"versions,omitempty"` // number of versions in this page
-	Bytes         uint64           `protobuf:"varint,10,opt,name=bytes,proto3" json:"bytes,omitempty"`      // size of this page
+	End           bool             `protobuf:"varint,5,opt,name=end,proto3" json:"end,omitempty"`                  // this is the last page
+	Reached       *VersionPosition `protobuf:"bytes,6,opt,name=reached,proto3" json:"reached,omitempty"`           // last version of this page: `after` of the next request; unset with `end`
+	State         []byte           `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`               // hash state for the next page
+	Sum           uint64           `protobuf:"fixed64,8,opt,name=sum,proto3" json:"sum,omitempty"`                 // hash of all pages so far
+	Versions      uint64           `protobuf:"varint,9,opt,name=versions,proto3" json:"versions,omitempty"`        // number of versions in this page
+	Bytes         uint64           `protobuf:"varint,10,opt,name=bytes,proto3" json:"bytes,omitempty"`             // size of this page
+	Unconfirmed   bool             `protobuf:"varint,11,opt,name=unconfirmed,proto3" json:"unconfirmed,omitempty"` // the replica comes from a snapshot, and has not agreed with all others since
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1706,6 +1710,13 @@ func (x *ChecksumResponse) GetBytes() uint64 {
 	return 0
 }
 
+func (x *ChecksumResponse) GetUnconfirmed() bool {
+	if x != nil {
+		return x.Unconfirmed
+	}
+	return false
+}
+
 // VersionPosition is the position of a version. Versions are ordered by key, and the newest version of a key comes first.
 type VersionPosition struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1770,6 +1781,7 @@ type Error struct {
 	GrpcCode         uint32                    `protobuf:"varint,7,opt,name=grpc_code,json=grpcCode,proto3" json:"grpc_code,omitempty"`
 	Absent           bool                      `protobuf:"varint,8,opt,name=absent,proto3" json:"absent,omitempty"` // RANGE_MOVED: the node has no replica of the range, and its descriptors may be outdated
 	RangeId          uint64                    `protobuf:"varint,9,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Lasting          bool                      `protobuf:"varint,10,opt,name=lasting,proto3" json:"lasting,omitempty"` // THROTTLED: the cause may last for seconds
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1865,6 +1877,13 @@ func (x *Error) GetRangeId() uint64 {
 		return x.RangeId
 	}
 	return 0
+}
+
+func (x *Error) GetLasting() bool {
+	if x != nil {
+		return x.Lasting
+	}
+	return false
 }
 
 // SnapshotMessage is a message of a snapshot stream.
@@ -4238,7 +4257,7 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\x05until\x18\x05 \x01(\v2\x1f.cairn.range.v1.VersionPositionR\x05until\x12\x14\n" +
 	"\x05state\x18\x06 \x01(\fR\x05state\x12\x14\n" +
 	"\x05limit\x18\a \x01(\x04R\x05limit\x12\x19\n" +
-	"\brange_id\x18\b \x01(\x04R\arangeId\"\xcb\x02\n" +
+	"\brange_id\x18\b \x01(\x04R\arangeId\"\xed\x02\n" +
 	"\x10ChecksumResponse\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -4252,10 +4271,11 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\x03sum\x18\b \x01(\x06R\x03sum\x12\x1a\n" +
 	"\bversions\x18\t \x01(\x04R\bversions\x12\x14\n" +
 	"\x05bytes\x18\n" +
-	" \x01(\x04R\x05bytes\"?\n" +
+	" \x01(\x04R\x05bytes\x12 \n" +
+	"\vunconfirmed\x18\v \x01(\bR\vunconfirmed\"?\n" +
 	"\x0fVersionPosition\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x03R\brevision\"\xd8\x02\n" +
+	"\brevision\x18\x02 \x01(\x03R\brevision\"\xf2\x02\n" +
 	"\x05Error\x12-\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x19.cairn.range.v1.ErrorCodeR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1f\n" +
@@ -4266,7 +4286,9 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\x12retry_after_micros\x18\x06 \x01(\x04R\x10retryAfterMicros\x12\x1b\n" +
 	"\tgrpc_code\x18\a \x01(\rR\bgrpcCode\x12\x16\n" +
 	"\x06absent\x18\b \x01(\bR\x06absent\x12\x19\n" +
-	"\brange_id\x18\t \x01(\x04R\arangeId\"\xa6\x02\n" +
+	"\brange_id\x18\t \x01(\x04R\arangeId\x12\x18\n" +
+	"\alasting\x18\n" +
+	" \x01(\bR\alasting\"\xa6\x02\n" +
 	"\x0fSnapshotMessage\x125\n" +
 	"\x05offer\x18\x01 \x01(\v2\x1d.cairn.range.v1.SnapshotOfferH\x00R\x05offer\x128\n" +
 	"\x06resume\x18\x02 \x01(\v2\x1e.cairn.range.v1.SnapshotResumeH\x00R\x06resume\x125\n" +
@@ -4507,7 +4529,7 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\x18FORTIFICATION_KIND_GRANT\x10\x02\x12\x1e\n" +
 	"\x1aFORTIFICATION_KIND_RELEASE\x10\x03\x12\x1c\n" +
 	"\x18FORTIFICATION_KIND_QUERY\x10\x04\x12\"\n" +
-	"\x1eFORTIFICATION_KIND_RELEASE_ACK\x10\x05*\xd6\x02\n" +
+	"\x1eFORTIFICATION_KIND_RELEASE_ACK\x10\x05*\xf3\x02\n" +
 	"\vRequestKind\x12\x1c\n" +
 	"\x18REQUEST_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14REQUEST_KIND_PROPOSE\x10\x01\x12\x15\n" +
@@ -4520,7 +4542,8 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\x14REQUEST_KIND_CHANGES\x10\x12\x12\x15\n" +
 	"\x11REQUEST_KIND_PING\x10\x15\x12\x1b\n" +
 	"\x17REQUEST_KIND_TXN_ACTIVE\x10\x16\x12\x1b\n" +
-	"\x17REQUEST_KIND_DISK_SHORT\x10\x19*\xcb\x01\n" +
+	"\x17REQUEST_KIND_DISK_SHORT\x10\x19\x12\x1b\n" +
+	"\x17REQUEST_KIND_STORE_LAGS\x10\x1a*\xcb\x01\n" +
 	"\tErrorCode\x12\x1a\n" +
 	"\x16ERROR_CODE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15ERROR_CODE_NOT_LEADER\x10\x01\x12\x1a\n" +

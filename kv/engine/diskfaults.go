@@ -25,6 +25,8 @@ type DiskState struct {
 	FailWrites bool          // writes fail with EIO
 	FailSyncs  bool          // syncs fail with EIO
 	Full       bool          // writes fail with ENOSPC
+
+	StallCompactions bool // compactions block until this is cleared; flushes continue
 }
 
 // NewDiskFaults returns a DiskFaults without any fault.
@@ -43,7 +45,26 @@ func (d *DiskFaults) Set(s DiskState) {
 }
 
 // wrap returns a file system that injects the faults into fs.
-func (d *DiskFaults) wrap(fs vfs.FS) vfs.FS { return errorfs.Wrap(fs, errorfs.InjectorFunc(d.inject)) }
+func (d *DiskFaults) wrap(fs vfs.FS) vfs.FS {
+	return stallingFS{errorfs.Wrap(fs, errorfs.InjectorFunc(d.inject)), d}
+}
+
+// stallingFS implements DiskState.StallCompactions. An errorfs.Op does not tell who creates a file.
+type stallingFS struct {
+	vfs.FS
+	faults *DiskFaults
+}
+
+// Create implements vfs.FS.
+func (fs stallingFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
+	d := fs.faults
+	d.mu.Lock()
+	for category == compactionCategory && d.state.StallCompactions {
+		d.cond.Wait()
+	}
+	d.mu.Unlock()
+	return fs.FS.Create(name, category)
+}
 
 // inject runs before each operation and delays it or returns its error.
 func (d *DiskFaults) inject(op errorfs.Op) error {

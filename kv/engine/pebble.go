@@ -91,6 +91,7 @@ type Pebble struct {
 	hasFlushed atomic.Bool // see stopIfOpening
 
 	syncs, segmentBytes atomic.Uint64
+	levelsChanged       chan struct{} // capacity 1
 
 	// excising blocks new snapshots during an ingestion. Pebble lists the affected snapshots when an excision starts,
 	// and panics if a snapshot is created after that.
@@ -137,7 +138,12 @@ func openPebble(cfg PebbleConfig, onDisk bool) (*Pebble, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	p := &Pebble{cfg: cfg, lifecycle: newLifecycle(), logs: openLogs{onDisk: onDisk}}
+	p := &Pebble{
+		cfg:           cfg,
+		lifecycle:     newLifecycle(),
+		logs:          openLogs{onDisk: onDisk},
+		levelsChanged: make(chan struct{}, 1),
+	}
 	if err := p.lockDir(); err != nil {
 		return nil, err
 	}
@@ -387,12 +393,29 @@ func (p *Pebble) Size(s Span) (uint64, error) {
 }
 
 // CompactionsLag reports whether level 0 is halfway to the size at which Pebble blocks all commits.
-func (p *Pebble) CompactionsLag() bool {
+func (p *Pebble) CompactionsLag() bool { return p.hasSublevels(stopWritesAtSublevels / 2) }
+
+// NearsStall reports whether level 0 has three quarters of the size at which Pebble blocks all commits. It may wait for
+// the disk.
+func (p *Pebble) NearsStall() bool { return p.hasSublevels(stopWritesAtSublevels * 3 / 4) }
+
+// LevelsChanged returns a channel that is signaled when the result of NearsStall may have changed. It is for one
+// receiver.
+func (p *Pebble) LevelsChanged() <-chan struct{} { return p.levelsChanged }
+
+func (p *Pebble) signalLevelsChanged() {
+	select {
+	case p.levelsChanged <- struct{}{}:
+	default:
+	}
+}
+
+func (p *Pebble) hasSublevels(least int32) bool {
 	if p.lifecycle.enter() != nil {
 		return false
 	}
 	defer p.lifecycle.leave()
-	return p.db.Metrics().Levels[0].Sublevels >= stopWritesAtSublevels/2
+	return p.db.Metrics().Levels[0].Sublevels >= least
 }
 
 // Metrics implements Engine.

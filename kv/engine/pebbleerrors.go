@@ -75,7 +75,12 @@ func translate(where string, err error) error {
 func (p *Pebble) listener() *pebble.EventListener {
 	return &pebble.EventListener{
 		BackgroundError: p.onBackgroundError,
-		FlushEnd:        func(pebble.FlushInfo) { p.hasFlushed.Store(true) },
+		FlushEnd: func(pebble.FlushInfo) {
+			p.hasFlushed.Store(true)
+			p.signalLevelsChanged()
+		},
+		CompactionEnd: func(pebble.CompactionInfo) { p.signalLevelsChanged() },
+		TableIngested: func(pebble.TableIngestInfo) { p.signalLevelsChanged() },
 		DataCorruption: func(info pebble.DataCorruptionInfo) {
 			p.fail(&base.Corruption{Where: info.Path, Cause: info.Details})
 		},

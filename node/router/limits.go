@@ -67,4 +67,14 @@ const (
 	// downAfterSilence is how long a node must be silent until Shortages no longer counts on its disk. It is longer
 	// than the pauses of a busy machine.
 	downAfterSilence = 2 * time.Second
+	// A node whose store lags repeats its report after lagReportInterval. The report expires after lagLifetime, so a
+	// crash or a lost message holds writes back no longer than that.
+	lagReportInterval = time.Second
+	lagLifetime       = 3 * lagReportInterval
+	// lagRetry is the least pause of a write that is held back for a store that lags. A compaction takes longer.
+	lagRetry = 50 * time.Millisecond
+	// leaderLagMax limits how long a leader holds writes back for its own store alone. It covers a compaction of
+	// level 0 on a busy machine. A store that lags for longer had better block, because its ranges then get leaders
+	// that keep up.
+	leaderLagMax = 5 * time.Second
 )

@@ -43,13 +43,17 @@ func newRequest(ks base.KeyspaceID, key []byte) *request {
 // been read yet. A later attempt could time out with an unknown outcome, whereas a refusal is safe to repeat.
 func (r *Router) newWrite(ctx context.Context, ks base.KeyspaceID, key []byte, bytes int) *request {
 	q := newRequest(ks, key)
-	if bytes <= memory.SmallRequestBytes {
-		return q
-	}
-	if deadline, ok := ctx.Deadline(); ok {
-		q.throttledUntil = r.store.Now().Add(time.Until(deadline) / 2)
+	if bytes > memory.SmallRequestBytes {
+		r.limitThrottling(ctx, q)
 	}
 	return q
+}
+
+// limitThrottling lets a request be throttled for half of its remaining time, unless it has such a limit already.
+func (r *Router) limitThrottling(ctx context.Context, q *request) {
+	if deadline, ok := ctx.Deadline(); ok && q.throttledUntil == 0 {
+		q.throttledUntil = r.store.Now().Add(time.Until(deadline) / 2)
+	}
 }
 
 // throttledTooLong reports whether the last attempt was throttled, and the given time is too late for another.
@@ -105,6 +109,9 @@ func (r *Router) afterFailure(ctx context.Context, q *request) error {
 		return next.Err
 	}
 	assert.Debug(!errors.As(err, new(*base.Ambiguous)), "a request is repeated although its outcome is unknown")
+	if throttled, ok := errors.AsType[*base.Throttled](err); ok && throttled.Lasting {
+		r.limitThrottling(ctx, q)
+	}
 	if q.throttledTooLong(r.store.Now().Add(next.Wait)) {
 		return err
 	}

@@ -40,6 +40,8 @@ type Config struct {
 	// Budget limits the memory of the requests of other nodes, and of their responses. Default: a budget for
 	// memory.DefaultLimit.
 	Budget *memory.Budget
+	// Compactions are those of this node's store. If it is nil, they never lag.
+	Compactions Compactions
 }
 
 // Peers connects this node to others. transport.GRPC implements it.
@@ -64,6 +66,7 @@ type Router struct {
 	pings       pings
 	outages     outages
 	shortages   Shortages
+	lags        lags
 	changeSlots chan struct{} // limits concurrent reads of change pages
 	nextReplica atomic.Uint64 // round-robin counter for the node that is asked for changes
 	nextForRoot atomic.Int64  // index of the node that askRoot asks first
@@ -110,12 +113,18 @@ func New(cfg Config, s *store.Store, p Peers, n Nodes) *Router {
 		cancel:      cancel,
 	}
 	r.shortages = Shortages{router: r, reported: make(map[base.NodeID]base.Instant)}
+	r.lags = lags{router: r, nodes: make(map[base.NodeID]lag)}
 	r.nextID.Store(s.FirstID())
 	return r
 }
 
-// Start starts the background recovery of transactions. The Router serves requests even before Start.
-func (r *Router) Start() { r.spawn(r.recoverTxns) }
+// Start starts the background work. The Router serves requests even before Start.
+func (r *Router) Start() {
+	r.spawn(r.recoverTxns)
+	if r.cfg.Compactions != nil {
+		r.spawn(r.lags.follow)
+	}
+}
 
 // Stop cancels pending requests and waits for all goroutines.
 func (r *Router) Stop() {
@@ -208,7 +217,9 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 			if err := r.shortages.admit(to.id, data); err != nil {
 				return nil, err
 			}
-			resp, err = r.store.Propose(ctx, raftgroup.Proposal{Range: to.id, Data: data})
+			if err = r.lags.admit(to.id, data); err == nil {
+				resp, err = r.store.Propose(ctx, raftgroup.Proposal{Range: to.id, Data: data})
+			}
 		} else if resp, err = apply.NewResponse(cmd); err == nil {
 			err = r.forward(ctx, q, to, cmd, data, resp)
 		}

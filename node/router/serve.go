@@ -194,6 +194,9 @@ func (s *servedStream) serve(q *kvpb.Request) {
 	case q.Kind == kvpb.RequestKind_REQUEST_KIND_DISK_SHORT:
 		done(r.shortages.serveReport(s.from, q.Body))
 		return
+	case q.Kind == kvpb.RequestKind_REQUEST_KIND_STORE_LAGS:
+		done(r.lags.serveReport(s.from, q.Body))
+		return
 	case !r.store.Has(id):
 		done(nil, r.Absent(id))
 		return
@@ -230,6 +233,10 @@ func (r *Router) proposeForPeer(
 		return
 	}
 	if err := r.shortages.admit(id, command); err != nil {
+		done(nil, err)
+		return
+	}
+	if err := r.lags.admit(id, command); err != nil {
 		done(nil, err)
 		return
 	}

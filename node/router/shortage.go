@@ -99,10 +99,9 @@ func (s *Shortages) admit(id base.RangeID, command []byte) error {
 	state, _ := s.router.store.State(id)
 	now := s.router.store.Now()
 	s.mu.Lock()
-	lacks := lacksSpace(state.Descriptor, func(node base.NodeID) (short, down bool) {
+	lacks := quorumNeeds(state.Descriptor, func(node base.NodeID) (short, down bool) {
 		_, short = s.reported[node]
-		since, silent := s.silentSince[node]
-		return short, silent && now.Sub(since) >= downAfterSilence
+		return short, s.isDownLocked(node, now)
 	})
 	s.mu.Unlock()
 	if !lacks || !addsData(command) {
@@ -112,24 +111,41 @@ func (s *Shortages) admit(id base.RangeID, command []byte) error {
 	return rpctypes.ErrGRPCNoSpace
 }
 
-// lacksSpace reports whether a range of clients' keys needs a voter that is short of space for its quorum.
-func lacksSpace(d *metapb.RangeDescriptor, stateOf func(base.NodeID) (short, down bool)) bool {
-	if ks := base.KeyspaceID(d.GetKeyspaceId()); ks < base.KeyspaceDefault || ks.Managed() {
+// isDown reports whether a node has been silent for so long that no quorum can count on it.
+func (s *Shortages) isDown(node base.NodeID, now base.Instant) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.isDownLocked(node, now)
+}
+
+func (s *Shortages) isDownLocked(node base.NodeID, now base.Instant) bool {
+	since, silent := s.silentSince[node]
+	return silent && now.Sub(since) >= downAfterSilence
+}
+
+func hasClientKeys(d *metapb.RangeDescriptor) bool {
+	ks := base.KeyspaceID(d.GetKeyspaceId())
+	return ks >= base.KeyspaceDefault && !ks.Managed()
+}
+
+// quorumNeeds reports whether a range of clients' keys needs an impaired voter for its quorum.
+func quorumNeeds(d *metapb.RangeDescriptor, stateOf func(base.NodeID) (impaired, down bool)) bool {
+	if !hasClientKeys(d) {
 		return false
 	}
-	voters, healthy, anyShort := 0, 0, false
+	voters, healthy, anyImpaired := 0, 0, false
 	for _, replica := range d.Replicas {
 		if votes, _ := desc.Votes(replica.Role); !votes {
 			continue
 		}
-		short, down := stateOf(base.NodeID(replica.NodeId))
+		impaired, down := stateOf(base.NodeID(replica.NodeId))
 		voters++
-		anyShort = anyShort || short
-		if !short && !down {
+		anyImpaired = anyImpaired || impaired
+		if !impaired && !down {
 			healthy++
 		}
 	}
-	return anyShort && healthy <= voters/2
+	return anyImpaired && healthy <= voters/2
 }
 
 // addsData reports whether an encoded command may add keys or leases. These are the writes that etcd's quota refuses.

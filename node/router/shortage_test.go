@@ -27,11 +27,11 @@ func TestRangeLacksSpaceIfItsQuorumNeedsShortNode(t *testing.T) {
 			d.Replicas = append(d.Replicas, &metapb.Replica{NodeId: uint64(i), Role: role})
 		}
 		stateOf := func(n base.NodeID) (short, down bool) { return replicas[n] == 's', replicas[n] == 'd' }
-		if got := lacksSpace(d, stateOf); got != want {
+		if got := quorumNeeds(d, stateOf); got != want {
 			t.Errorf("%s: got %t, want %t", replicas, got, want)
 		}
 		d.KeyspaceId = uint64(base.KeyspaceSys)
-		if lacksSpace(d, stateOf) {
+		if quorumNeeds(d, stateOf) {
 			t.Errorf("%s: sys refuses writes", replicas)
 		}
 	}
