@@ -33,8 +33,11 @@ type TrustRecord struct {
 	Revoked           map[string]int64       `protobuf:"bytes,3,rep,name=revoked,proto3" json:"revoked,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`                         // serial numbers of revoked certificates, with the time of their expiry in Unix microseconds
 	AllNodesReady     bool                   `protobuf:"varint,4,opt,name=all_nodes_ready,json=allNodesReady,proto3" json:"all_nodes_ready,omitempty"`                                                                // every node accepts TLS, so nodes use it to connect to each other
 	LacksFounderToken bool                   `protobuf:"varint,5,opt,name=lacks_founder_token,json=lacksFounderToken,proto3" json:"lacks_founder_token,omitempty"`                                                    // the record comes from a snapshot, and the first node has not stored its join token yet
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Cross-signed certificates that link CAs which are no longer trusted to their successors, oldest first. Nodes present them to each other, for peers
+	// that have missed rotations. They make no CA trusted.
+	FormerLinks   [][]byte `protobuf:"bytes,6,rep,name=former_links,json=formerLinks,proto3" json:"former_links,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TrustRecord) Reset() {
@@ -102,11 +105,18 @@ func (x *TrustRecord) GetLacksFounderToken() bool {
 	return false
 }
 
+func (x *TrustRecord) GetFormerLinks() [][]byte {
+	if x != nil {
+		return x.FormerLinks
+	}
+	return nil
+}
+
 type Authority struct {
 	state                 protoimpl.MessageState `protogen:"open.v1"`
 	Number                uint32                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"` // counts from 1
 	Certificate           []byte                 `protobuf:"bytes,2,opt,name=certificate,proto3" json:"certificate,omitempty"`
-	CrossSigned           []byte                 `protobuf:"bytes,3,opt,name=cross_signed,json=crossSigned,proto3" json:"cross_signed,omitempty"`                                    // the same name and key, signed by the previous authority; empty if that is not trusted
+	CrossSigned           []byte                 `protobuf:"bytes,3,opt,name=cross_signed,json=crossSigned,proto3" json:"cross_signed,omitempty"`                                    // the same name and key, signed by the previous authority; empty if its key was not available
 	NeededUntilUnixMicros int64                  `protobuf:"varint,4,opt,name=needed_until_unix_micros,json=neededUntilUnixMicros,proto3" json:"needed_until_unix_micros,omitempty"` // after a rotation, the authority is removed at this time
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
@@ -1601,6 +1611,7 @@ func (x *SignResponse) GetAuthority() uint32 {
 type SucceedRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Authority     uint32                 `protobuf:"varint,1,opt,name=authority,proto3" json:"authority,omitempty"`
+	Now           bool                   `protobuf:"varint,2,opt,name=now,proto3" json:"now,omitempty"` // as in RotateAuthorityRequest
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1640,6 +1651,13 @@ func (x *SucceedRequest) GetAuthority() uint32 {
 		return x.Authority
 	}
 	return 0
+}
+
+func (x *SucceedRequest) GetNow() bool {
+	if x != nil {
+		return x.Now
+	}
+	return false
 }
 
 type SucceedResponse struct {
@@ -1762,14 +1780,15 @@ var File_api_clusterpb_trust_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_trust_proto_rawDesc = "" +
 	"\n" +
-	"\x19api/clusterpb/trust.proto\x12\x0ecairn.trust.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x15api/metapb/meta.proto\"\xaf\x03\n" +
+	"\x19api/clusterpb/trust.proto\x12\x0ecairn.trust.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x15api/metapb/meta.proto\"\xd2\x03\n" +
 	"\vTrustRecord\x12;\n" +
 	"\vauthorities\x18\x01 \x03(\v2\x19.cairn.trust.v1.AuthorityR\vauthorities\x12L\n" +
 	"\vsealed_keys\x18\x02 \x03(\v2+.cairn.trust.v1.TrustRecord.SealedKeysEntryR\n" +
 	"sealedKeys\x12B\n" +
 	"\arevoked\x18\x03 \x03(\v2(.cairn.trust.v1.TrustRecord.RevokedEntryR\arevoked\x12&\n" +
 	"\x0fall_nodes_ready\x18\x04 \x01(\bR\rallNodesReady\x12.\n" +
-	"\x13lacks_founder_token\x18\x05 \x01(\bR\x11lacksFounderToken\x1a=\n" +
+	"\x13lacks_founder_token\x18\x05 \x01(\bR\x11lacksFounderToken\x12!\n" +
+	"\fformer_links\x18\x06 \x03(\fR\vformerLinks\x1a=\n" +
 	"\x0fSealedKeysEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\x1a:\n" +
@@ -1873,9 +1892,10 @@ const file_api_clusterpb_trust_proto_rawDesc = "" +
 	"\x05hosts\x18\x05 \x03(\tR\x05hosts\"B\n" +
 	"\fSignResponse\x12\x14\n" +
 	"\x05chain\x18\x01 \x03(\fR\x05chain\x12\x1c\n" +
-	"\tauthority\x18\x02 \x01(\rR\tauthority\".\n" +
+	"\tauthority\x18\x02 \x01(\rR\tauthority\"@\n" +
 	"\x0eSucceedRequest\x12\x1c\n" +
-	"\tauthority\x18\x01 \x01(\rR\tauthority\"\x11\n" +
+	"\tauthority\x18\x01 \x01(\rR\tauthority\x12\x10\n" +
+	"\x03now\x18\x02 \x01(\bR\x03now\"\x11\n" +
 	"\x0fSucceedResponse\"\r\n" +
 	"\vSyncRequest\"Q\n" +
 	"\fSyncResponse\x12A\n" +

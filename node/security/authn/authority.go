@@ -125,8 +125,8 @@ func signingCA(r *clusterpb.TrustRecord) *clusterpb.Authority {
 	return r.Authorities[len(r.Authorities)-1]
 }
 
-// addAuthority adds a new CA, whose key only this node holds at first. previous cross-signs the new CA. If previous is
-// nil, all earlier CAs are distrusted.
+// addAuthority adds a new CA, whose key only this node holds at first. previous cross-signs the new CA, unless it is
+// nil.
 func (a *Authority) addAuthority(r *clusterpb.TrustRecord, previous *pki.Authority) error {
 	next := &clusterpb.Authority{Number: signingCA(r).GetNumber() + 1}
 	ca, err := pki.NewAuthority(a.creds.cfg.Identity().ClusterId, next.Number, a.now())
@@ -134,9 +134,7 @@ func (a *Authority) addAuthority(r *clusterpb.TrustRecord, previous *pki.Authori
 		return err
 	}
 	next.Certificate = ca.Certificate.Raw
-	if previous == nil {
-		r.Authorities, r.Revoked = nil, nil
-	} else {
+	if previous != nil {
 		next.CrossSigned, err = previous.CrossSign(ca)
 		if err != nil {
 			return err
@@ -147,6 +145,16 @@ func (a *Authority) addAuthority(r *clusterpb.TrustRecord, previous *pki.Authori
 	sealed, err := ca.Seal(sealKey)
 	r.SealedKeys = map[uint64][]byte{uint64(a.creds.self()): sealed}
 	return errors.Join(err, a.shareKey(r, ca))
+}
+
+// dropOldest ends the trust in the oldest CA. It keeps the certificate that links that CA to its predecessor, because a
+// node that is down may trust only the predecessor.
+func dropOldest(r *clusterpb.TrustRecord) {
+	if link := r.Authorities[0].CrossSigned; len(link) > 0 {
+		r.FormerLinks = append(r.FormerLinks, link)
+		r.FormerLinks = r.FormerLinks[max(0, len(r.FormerLinks)-maxFormerLinks):]
+	}
+	r.Authorities = r.Authorities[1:]
 }
 
 // InitAuthority implements clusterpb.TrustServer.
@@ -193,14 +201,8 @@ func (a *Authority) RotateAuthority(
 	if !r.AllNodesReady {
 		return nil, errInsecure
 	}
-	if req.Now { // needs no existing CA key, so it also works if all nodes with that key are lost
-		err = a.update(ctx, func(r *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
-			tokens, err := sysrecords.Tokens(ctx, a.cluster)
-			for _, t := range tokens {
-				txn.Delete(sysrecords.TokenKey(t.Id))
-			}
-			return errors.Join(err, a.addAuthority(r, nil))
-		})
+	if req.Now {
+		err = a.rotateNow(ctx, r)
 	} else {
 		err = a.callKeyHolder(r, func(holder clusterpb.SignerClient) error {
 			_, err := holder.Succeed(ctx, &clusterpb.SucceedRequest{Authority: signingCA(r).Number})
@@ -214,11 +216,55 @@ func (a *Authority) RotateAuthority(
 	return &clusterpb.RotateAuthorityResponse{Authority: signingCA(r).Number + 1, Nodes: nodes}, err
 }
 
+// rotateNow replaces all CAs of a record by a new one. It prefers a node that holds the current key, which can link the
+// two CAs. But it needs no key, so it also works if all such nodes are lost.
+func (a *Authority) rotateNow(ctx context.Context, read *clusterpb.TrustRecord) error {
+	number := signingCA(read).GetNumber()
+	asksHolder := read.SealedKeys[uint64(a.creds.self())] == nil
+	if asksHolder {
+		ctx, cancel := context.WithTimeout(ctx, keyHolderWait)
+		defer cancel()
+		_ = a.callKeyHolder(read, func(holder clusterpb.SignerClient) error { // the record shows the outcome
+			_, err := holder.Succeed(ctx, &clusterpb.SucceedRequest{Authority: number, Now: true})
+			return err
+		})
+	}
+	return a.update(ctx, func(r *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
+		if asksHolder && len(r.Authorities) == 1 && signingCA(r).Number > number {
+			return errUnchanged
+		}
+		return a.replaceAuthorities(ctx, r, txn)
+	})
+}
+
+// replaceAuthorities adds a new CA, and ends all other CAs and all tokens.
+func (a *Authority) replaceAuthorities(ctx context.Context, r *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
+	tokens, err := sysrecords.Tokens(ctx, a.cluster)
+	if err != nil {
+		return err
+	}
+	for _, t := range tokens {
+		txn.Delete(sysrecords.TokenKey(t.Id))
+	}
+	previous, _ := a.unseal(r) // nil without the key; the new CA then has no link
+	if err := a.addAuthority(r, previous); err != nil {
+		return err
+	}
+	for len(r.Authorities) > 1 {
+		dropOldest(r)
+	}
+	r.Revoked = nil
+	return nil
+}
+
 // Succeed implements clusterpb.SignerServer. It creates the successor of the current CA.
 func (a *Authority) Succeed(ctx context.Context, req *clusterpb.SucceedRequest) (*clusterpb.SucceedResponse, error) {
-	return &clusterpb.SucceedResponse{}, a.update(ctx, func(r *clusterpb.TrustRecord, _ *sysrecords.Txn) error {
+	return &clusterpb.SucceedResponse{}, a.update(ctx, func(r *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
 		if signingCA(r).GetNumber() != req.Authority {
 			return errUnchanged
+		}
+		if req.Now {
+			return a.replaceAuthorities(ctx, r, txn)
 		}
 		if len(r.Authorities) >= maxAuthorities {
 			return status.Errorf(codes.FailedPrecondition,

@@ -25,6 +25,11 @@ const (
 	// maxAuthorities keeps a chain of cross-signed certificates within what TLS libraries accept: some stop at a depth
 	// of 10.
 	maxAuthorities = 8
+	// maxFormerLinks limits the rotations that a node may miss, beyond those of the trusted CAs. Each link adds 500
+	// bytes to a handshake between nodes, and crypto/x509 checks at most 100 signatures for a chain.
+	maxFormerLinks = 32
+	// keyHolderWait limits how long an urgent rotation waits for the nodes that hold the CA's key.
+	keyHolderWait = 2 * time.Second
 	// maxMessageBytes limits the messages of the handshake between nodes, which are read before the peer is known.
 	maxMessageBytes = 16 << 10
 

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"slices"
 
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
@@ -37,13 +38,30 @@ var errNoTokensYet = errors.New("this node has not read the cluster's tokens yet
 // certificate; identify does the rest.
 func (v *view) peerConfig() *tls.Config {
 	return &tls.Config{
-		Certificates:           []tls.Certificate{v.certificate},
+		Certificates:           []tls.Certificate{v.peerCertificate()},
 		NextProtos:             []string{peerProtocol},
 		MinVersion:             tls.VersionTLS13,
 		ClientAuth:             tls.RequireAnyClientCert,
 		InsecureSkipVerify:     true,
 		SessionTicketsDisabled: true,
 	}
+}
+
+// peerCertificate returns the node's certificate with all known links between the cluster's CAs, so that a peer which
+// has missed rotations can verify it. Clients get no link to a former CA, because they must replace that CA.
+func (v *view) peerCertificate() tls.Certificate {
+	links := slices.Clone(v.state.Trust.GetFormerLinks())
+	for _, a := range v.state.Trust.GetAuthorities() {
+		links = append(links, a.CrossSigned)
+	}
+	c := v.certificate
+	links = slices.DeleteFunc(links, func(link []byte) bool {
+		return len(link) == 0 || slices.ContainsFunc(c.Certificate, func(der []byte) bool {
+			return bytes.Equal(der, link)
+		})
+	})
+	c.Certificate = slices.Concat(c.Certificate, links)
+	return c
 }
 
 // identify returns the node that owns a chain's key. The node may have been removed.

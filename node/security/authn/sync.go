@@ -263,7 +263,7 @@ func (a *Authority) maintain(ctx context.Context) error {
 			return err
 		}
 		for len(r.Authorities) > 1 && r.Authorities[0].NeededUntilUnixMicros < now.UnixMicro() {
-			r.Authorities = r.Authorities[1:]
+			dropOldest(r)
 		}
 		// A revocation is kept for NodeLifetime after its certificate has expired, as a margin for wrong clocks.
 		maps.DeleteFunc(r.Revoked, func(_ string, expires int64) bool {
