@@ -33,10 +33,11 @@ const (
 	raftShardCopy  = 's'
 	raftTombstone  = 't'
 
-	localCompacted = 'c'
-	localHardState = 'h'
-	localTruncated = 'j'
-	localLogEntry  = 'l'
+	localCompacted   = 'c'
+	localHardState   = 'h'
+	localTruncated   = 'j'
+	localLogEntry    = 'l'
+	localUnconfirmed = 'u'
 
 	rangeApplied         = 'a'
 	rangeBulkDeletes     = 'b'
@@ -112,6 +113,11 @@ func RaftTruncated(r base.RangeID) []byte { return append(raftKey(raftLocal, r, 
 
 // RaftCompacted is the key of the compacted revision up to which a replica has removed unreadable versions.
 func RaftCompacted(r base.RangeID) []byte { return append(raftKey(raftLocal, r, 1), localCompacted) }
+
+// RaftUnconfirmed marks a replica that comes from a snapshot, and has not agreed with all others since.
+func RaftUnconfirmed(r base.RangeID) []byte {
+	return append(raftKey(raftLocal, r, 1), localUnconfirmed)
+}
 
 // RaftLogEntry is the key of an entry of a replica's log.
 func RaftLogEntry(r base.RangeID, index uint64) []byte {

@@ -102,6 +102,8 @@ func localName(b byte) string {
 		return "truncated"
 	case localLogEntry:
 		return "log"
+	case localUnconfirmed:
+		return "unconfirmed"
 	}
 	return ""
 }

@@ -260,3 +260,87 @@ func TestPreferredLeaderThatDiffersLeadsOnlyAfterRepair(t *testing.T) {
 	mustDo(t, err)
 	awaitLeader(100, true /* wantVictim */)
 }
+
+// replaceStore replaces a node by one with an empty store, and waits until snapshots have rebuilt its replicas.
+func (c *cluster) replaceStore(p *proc) {
+	c.t.Helper()
+	old := c.nodeOf(p)
+	p.term()
+	mustDo(c.t, os.RemoveAll(p.store))
+	args := p.args
+	p.args = append(p.args, "--replace-lost")
+	p.start()
+	p.args = args
+	c.eventually(time.Minute, func() error {
+		s, err := c.status(c.procs[0])
+		if err != nil {
+			return err
+		}
+		for _, r := range s.Ranges {
+			for _, replica := range r.Replicas {
+				if replica.Node == old || replica.Role != "voter" || len(r.Replicas) != 3 {
+					return fmt.Errorf("range %d has the replicas %+v", r.ID, r.Replicas)
+				}
+			}
+		}
+		return nil
+	})
+}
+
+// awaitComparisons waits until a node has compared so many replicas with all others, and found them right.
+func (c *cluster) awaitComparisons(p *proc, want float64) {
+	c.t.Helper()
+	c.eventually(3*time.Minute, func() error {
+		if got := metrics(c.t, p)["cairn_replicas_compared_total"]; got < want {
+			return fmt.Errorf("got %v comparisons, want %v", got, want)
+		}
+		return nil
+	})
+}
+
+func TestDamagedReplicaAndItsCopyDoNotOutvoteCorrectOne(t *testing.T) {
+	c, bound, victim := startDiverged(t, "--attribute", "best")
+	c.cairn("policy", "set", "--keyspace", "shards", "leaders=+best")
+	c.transferTo(victim, "100")
+	c.replaceStore(c.procs[1])
+	wantNoMajority := func(when string) {
+		t.Helper()
+		if found, code := c.check(); code != 3 || len(found.Findings) != 3 {
+			t.Fatalf("%s: got exit %d and %+v, want a finding for each replica", when, code, found)
+		}
+		got, err := c.client(bound[0]).Get(t.Context(), "a", clientv3.WithSerializable())
+		if err != nil || string(got.Kvs[0].Value) != intactValue {
+			t.Fatalf("%s: got %v, %v from the correct node, want %q", when, got, err, intactValue)
+		}
+	}
+	wantNoMajority("after the snapshot")
+	c.cairn("range", "split", "--keyspace", "shards", "--key", "0") // moves the key to a new range
+	wantNoMajority("after a split")
+	c.awaitComparisons(c.procs[1], 7) // confirms all other ranges
+	c.cairn("range", "merge", "--keyspace", "shards", "--key", "0")
+	wantNoMajority("after a merge")
+
+	// The repair of docs/how-to/troubleshoot/damaged-data.md#no-majority-shows-which-is-right.
+	cl := c.client(bound[0])
+	put, err := cl.Put(t.Context(), "a", intactValue)
+	mustDo(t, err)
+	_, err = cl.Compact(t.Context(), put.Header.Revision)
+	mustDo(t, err)
+	c.awaitDiverged(2*time.Minute, 0)
+	c.wantIntact(bound, "a", 1)
+}
+
+func TestCopyHelpsToOutvoteAfterItHasAgreedWithAll(t *testing.T) {
+	c, bound := startKeyspaces(t)
+	_, err := c.client(bound...).Put(t.Context(), "a", intactValue)
+	mustDo(t, err)
+	c.replaceStore(c.procs[1])
+	c.awaitComparisons(c.procs[1], 7)
+	victim := c.procs[2]
+	victim.term()
+	corruptValue(t, victim, "a")
+	victim.start()
+	c.eventually(time.Minute, func() error { _, err := c.status(victim); return err })
+	c.awaitDiverged(2*time.Minute, 1)
+	c.wantIntact(bound, "a", 1)
+}

@@ -329,7 +329,8 @@ func (r *comparison) hashUntil(
 		if status.Code(err) == codes.OutOfRange {
 			// The replica has applied all that the first replica had applied, but has fewer revisions. That is a
 			// difference, and all replicas that lack the revision get the same sum.
-			return &kvpb.ChecksumResponse{Descriptor_: r.descriptor}, nil
+			state, err := r.ask(ctx, node, &kvpb.ChecksumRequest{})
+			return &kvpb.ChecksumResponse{Descriptor_: r.descriptor, Unconfirmed: state.GetUnconfirmed()}, err
 		}
 		if err != nil || resp.End {
 			return resp, err
@@ -412,38 +413,38 @@ func (r *comparison) reportDifference(after *kvpb.VersionPosition, first *kvpb.C
 	}
 	describe := func(n base.NodeID) string {
 		s := r.sums[n]
+		name := n.String()
+		if s.Unconfirmed {
+			name += " (an unconfirmed copy of another replica)"
+		}
 		if !s.Hashed {
-			return fmt.Sprintf("%s: lacks revision %d", n, r.revision)
+			return fmt.Sprintf("%s: lacks revision %d", name, r.revision)
 		}
 		return fmt.Sprintf("%s: checksum %016x of %d versions, generation %d",
-			n, s.Sum, s.Versions, s.Descriptor_.GetGeneration())
+			name, s.Sum, s.Versions, s.Descriptor_.GetGeneration())
 	}
-	groups := map[uint64][]base.NodeID{}
+	majority, votes := r.majority()
 	for _, n := range r.nodes {
-		groups[r.sums[n].Sum] = append(groups[r.sums[n].Sum], n)
-	}
-	var majority []base.NodeID
-	for _, g := range groups {
-		if 2*len(g) > len(r.nodes) {
-			majority = g
+		if slices.Contains(majority, n) {
 			continue
 		}
-		for _, n := range g {
-			var others []string
-			for _, o := range r.nodes {
-				if r.sums[o].Sum != r.sums[n].Sum {
-					others = append(others, describe(o))
-				}
+		var others []string
+		for _, o := range r.nodes {
+			if r.sums[o].Sum != r.sums[n].Sum {
+				others = append(others, describe(o))
 			}
-			r.reportFinding(n,
-				fmt.Sprintf(
-					"the replica on %s differs from the others (compared at revision %d); the first difference is %s",
-					n, r.revision, where),
-				describe(n), strings.Join(others, "; "),
-				adviceReplace(n))
 		}
+		next := adviceReplace(n)
+		if majority == nil {
+			next = adviceNoMajority
+		}
+		r.reportFinding(n,
+			fmt.Sprintf(
+				"the replica on %s differs from the others (compared at revision %d); the first difference is %s",
+				n, r.revision, where),
+			describe(n), strings.Join(others, "; "), next)
 	}
-	outvoted := 2*len(majority) > len(r.descriptor.Replicas)
+	outvoted := votes > len(r.descriptor.Replicas)-len(majority)
 	for _, n := range r.nodes {
 		if !slices.Contains(majority, n) {
 			r.missed[n], r.diverged[n] = "", outvoted
@@ -452,6 +453,27 @@ func (r *comparison) reportDifference(after *kvpb.VersionPosition, first *kvpb.C
 	}
 	assert.Debug(len(majority) < len(r.nodes), "a difference is reported although all replicas agree")
 	r.nodes = majority
+}
+
+// majority returns the nodes that agree on the page and have more votes than there are other nodes, or nil. An
+// unconfirmed replica has no vote, because it may have copied its data from a replica with which it agrees.
+func (r *comparison) majority() (nodes []base.NodeID, votes int) {
+	for _, candidate := range r.nodes {
+		nodes, votes = nil, 0
+		for _, n := range r.nodes {
+			if r.sums[n].Sum != r.sums[candidate].Sum {
+				continue
+			}
+			nodes = append(nodes, n)
+			if !r.sums[n].Unconfirmed {
+				votes++
+			}
+		}
+		if votes > len(r.nodes)-len(nodes) {
+			return nodes, votes
+		}
+	}
+	return nil, 0
 }
 
 // tellNodes sends the findings to the nodes that they concern, which store them. A node that misses its finding repeats
@@ -465,6 +487,9 @@ func (r *comparison) tellNodes(ctx context.Context) {
 	}
 	clear(r.diverged)
 }
+
+const adviceNoMajority = "no majority shows which replica is right, so replace no store yet: " +
+	"read the key from each node with etcdctl get --consistency=s, and write the right value again"
 
 func adviceReplace(n base.NodeID) string {
 	return fmt.Sprintf("stop %s, preserve its store for a report, and start it with an empty store and "+

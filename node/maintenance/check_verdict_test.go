@@ -31,6 +31,20 @@ func TestComparisonOutvotesReplicaOnlyByMajority(t *testing.T) {
 			w.write(4, 1, "b", 7, "x")
 			w.down[3] = "down"
 		}, []string{"n1 outvoted=false", "n2 outvoted=false"}, nil},
+		"one differs, and has been copied": {func(w *checkWorld) {
+			w.write(4, 1, "b", 7, "x")
+			w.write(4, 3, "b", 7, "x")
+			w.ranges[4][3].unconfirmed = true
+		}, []string{"n1 outvoted=false", "n2 outvoted=false", "n3 outvoted=false"}, nil},
+		"one lacks a revision, and has been copied": {func(w *checkWorld) {
+			w.ranges[4][2].revision--
+			w.ranges[4][3].revision--
+			w.ranges[4][3].unconfirmed = true
+		}, []string{"n1 outvoted=false", "n2 outvoted=false", "n3 outvoted=false"}, nil},
+		"an unconfirmed one differs": {func(w *checkWorld) {
+			w.write(4, 3, "b", 7, "x")
+			w.ranges[4][3].unconfirmed = true
+		}, []string{"n3 outvoted=true"}, []base.NodeID{1, 2}},
 		"two differ in different keys": {func(w *checkWorld) {
 			w.write(4, 1, "a", 6, "x")
 			w.write(4, 2, "c", 8, "x")

@@ -54,6 +54,7 @@ type checkWorld struct {
 type testReplica struct {
 	desc                *metapb.RangeDescriptor
 	revision, compacted int64
+	unconfirmed         bool
 	eng                 engine.Engine
 }
 
@@ -202,6 +203,7 @@ func (w *checkWorld) ChecksumAt(
 		return nil, &base.RangeMoved{Range: id}
 	}
 	resp := &kvpb.ChecksumResponse{Descriptor_: c.desc, Revision: c.revision, Compacted: c.compacted}
+	resp.Unconfirmed = c.unconfirmed
 	if req.Revision == 0 || req.Generation != c.desc.Generation || req.Compacted < c.compacted {
 		return resp, nil
 	}

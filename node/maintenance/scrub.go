@@ -63,15 +63,16 @@ func (s *Scrubber) stop() {
 	s.wg.Wait()
 }
 
-// compareDue compares the replicas that have changed since their last comparison, or have had none for long. The order
-// is random, so that a node that restarts often does not always compare the same ones.
+// compareDue compares the replicas that are unconfirmed, have changed since their last comparison, or have had none
+// for long. The order is random, so that a node that restarts often does not always compare the same ones.
 func (s *Scrubber) compareDue(ctx context.Context, last map[base.RangeID]scrubbed) {
 	maps.DeleteFunc(last, func(id base.RangeID, _ scrubbed) bool { return !s.store.Has(id) })
 	ids := s.store.Ranges()
 	for _, i := range rand.Perm(len(ids)) {
 		id := ids[i]
 		now := scrubbed{s.store.Now(), s.store.Revision(id)}
-		if then, ok := last[id]; ok && then.revision == now.revision && now.at.Sub(then.at) < scrubIdleInterval {
+		then, ok := last[id]
+		if ok && then.revision == now.revision && now.at.Sub(then.at) < scrubIdleInterval && !s.store.Unconfirmed(id) {
 			continue
 		}
 		v := s.store.View(id)
@@ -112,8 +113,15 @@ func (s *Scrubber) recheck(ctx context.Context) {
 func (s *Scrubber) agrees(ctx context.Context, d *metapb.RangeDescriptor) bool {
 	discard := func(*clusterpb.CheckResponse) error { return nil }
 	c := newChecker(CheckConfig{Cluster: s.cluster, PagePause: scrubPagePause}, discard)
-	if !slices.Contains(c.compare(ctx, base.KeyspaceID(d.KeyspaceId).String(), d), s.node) {
+	confirmation := s.store.BeginConfirmation(d)
+	agreeing := c.compare(ctx, base.KeyspaceID(d.KeyspaceId).String(), d)
+	if !slices.Contains(agreeing, s.node) {
 		return false
+	}
+	if confirmation != nil && len(agreeing) == len(d.Replicas) {
+		if err := confirmation.Commit(); err != nil {
+			s.log.Error("cannot store that a replica agrees with all others", "error", err)
+		}
 	}
 	s.compared.Add(1)
 	return true

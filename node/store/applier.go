@@ -274,6 +274,9 @@ func (a *applier) commit(b engine.Batch, results []apply.Result, splitsOrMerges 
 	if err != nil {
 		return err
 	}
+	if err := inheritUnconfirmed(b, results, created); err != nil {
+		return err
+	}
 	// A compaction step must not span this change: it would apply old results to the new range.
 	a.store.compactor.stepMu.Lock()
 	defer a.store.compactor.stepMu.Unlock()

@@ -29,6 +29,10 @@ func (s *Store) Checksum(
 	resp := &kvpb.ChecksumResponse{
 		Descriptor_: v.Descriptor, Revision: int64(v.Counters.Revision), Compacted: int64(v.Counters.Compacted),
 	}
+	resp.Unconfirmed, err = isUnconfirmed(snap, id)
+	if err != nil {
+		return nil, err
+	}
 	switch {
 	case req.Revision == 0 || req.Generation != v.Descriptor.Generation || req.Compacted < resp.Compacted:
 		return resp, nil

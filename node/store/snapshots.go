@@ -199,7 +199,7 @@ func (sn *snapshots) replaceState(
 	if err != nil {
 		return nil, nil, err
 	}
-	raftTables, err := sn.writeRaftTables(st.dir, ap, subsumedReplicas)
+	raftTables, err := sn.writeRaftTables(st, ap, subsumedReplicas)
 	if err != nil {
 		return nil, nil, fmt.Errorf("%s: write Raft state of snapshot: %w", ap.Range, err)
 	}
@@ -238,9 +238,9 @@ func (sn *snapshots) ingest(id base.RangeID, paths []string, excise engine.Span)
 // writeRaftTables writes the tables that replace the replica's unreplicated state with a HardState and an empty log
 // that starts after the snapshot. For each subsumed replica, they contain a tombstone and delete its replicated state.
 func (sn *snapshots) writeRaftTables(
-	dir string, ap *raftgroup.Append, subsumedReplicas []*metapb.RangeDescriptor,
+	st *staged, ap *raftgroup.Append, subsumedReplicas []*metapb.RangeDescriptor,
 ) (paths []string, err error) {
-	raft := tableBuffer{}
+	dir, raft := st.dir, tableBuffer{}
 	a := appender{hardStates: map[base.RangeID]termVote{}}
 	_, err = a.writeOne(&raft, &raftgroup.Append{
 		Range: ap.Range, ReplicaID: ap.ReplicaID, HardState: ap.HardState,
@@ -248,6 +248,9 @@ func (sn *snapshots) writeRaftTables(
 	})
 	if err == nil {
 		err = sn.store.worker(ap.Range).tails.discard(&raft, ap.Range)
+	}
+	if err == nil && !base.KeyspaceID(st.desc.KeyspaceId).Managed() { // the range of a shard has no keys to compare
+		err = raft.Set(keys.RaftUnconfirmed(ap.Range), nil)
 	}
 	for _, d := range subsumedReplicas {
 		if err == nil {
