@@ -57,9 +57,16 @@ func (m *member) publish(ctx context.Context, d *metapb.RangeDescriptor, l *meta
 	c := m.copy
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
+	write := ctx
+	if endsRecovery(d) {
+		// The command moves the leadership of the range, which may cancel this step before the response arrives. No
+		// event would then report the possible loss.
+		write, cancel = context.WithTimeout(c.host.ctx, base.RequestTimeout)
+		defer cancel()
+	}
 	c.host.router.Learn(d)
 	cmd := &kvpb.Command{Body: &kvpb.Command_SetShardLeader{SetShardLeader: &kvpb.SetShardLeader{Leader: l}}}
-	_, err := c.host.router.Write(ctx, base.KeyspaceID(d.KeyspaceId), desc.ShardKey(uint32(c.shard)), cmd)
+	_, err := c.host.router.Write(write, base.KeyspaceID(d.KeyspaceId), desc.ShardKey(uint32(c.shard)), cmd)
 	if err != nil {
 		return err
 	}
@@ -88,10 +95,15 @@ func (m *member) recordLeader(before *metapb.RangeDescriptor, l *metapb.ShardLea
 		detail = clusterpb.Detail_DETAIL_FIRST_LEADER
 	}
 	record(clusterpb.Kind_KIND_LEADER_CHANGED, detail, "elected by the database: "+l.Endpoint)
-	if last != nil && leadership.Recoveries(last.Epoch) < before.Recovery {
+	if endsRecovery(before) {
 		record(clusterpb.Kind_KIND_POSSIBLE_LOSS, clusterpb.Detail_DETAIL_UNSPECIFIED,
 			"the shard was recovered from one copy, which may lack writes")
 	}
+}
+
+// endsRecovery reports whether the next leader of a shard is the first one after a recovery.
+func endsRecovery(d *metapb.RangeDescriptor) bool {
+	return d.ShardLeader != nil && leadership.Recoveries(d.ShardLeader.Epoch) < d.Recovery
 }
 
 // start makes the storage run the local member. The claim names the member before the call, and confirms it afterwards.
