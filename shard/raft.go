@@ -25,7 +25,7 @@ import "context"
 // The database must keep these rules:
 //
 //  1. Store the Identity with the member's data. After a restart, run all members without waiting for Start, because a
-//     quorum may need a member that Cairn has already given up.
+//     quorum may need a member that Cairn has already given up. Only a Stamper waits, for up to StartPatience.
 //  2. Ignore each message that is meant for another Identity. A node may have had an earlier member of the same shard,
 //     and members from before a recovery may still run.
 //  3. Return from AddLearner, Promote and Remove only when the change has committed, and fail on a member that does not
@@ -36,8 +36,9 @@ import "context"
 // Cairn may call the methods concurrently. It cancels Status after 2 seconds, Delete after 5 minutes without progress,
 // and the other calls after 10 seconds. It then repeats the call.
 //
-// A Raft may also be a Describer, Keeper, Archiver, Configurable, Monitored, Checker or Throttler. Without Keeper,
-// Cairn cannot rebuild a copy in place, and deletes the copies that a recovery has not chosen. Its shards cannot split.
+// A Raft may also be a Describer, Keeper, Stamper, Archiver, Configurable, Monitored, Checker or Throttler. Without
+// Keeper, Cairn cannot rebuild a copy in place, and deletes the copies that a recovery has not chosen. Without Stamper,
+// a member that returns with an older disk can lose acknowledged writes. The shards of a Raft cannot split.
 // docs/reference/modes.md lists the features of each mode, and package shardtest checks this contract.
 type Raft interface {
 	// Start runs a member of a shard on this node. If the node has that member already, Start ignores m.Mode, restarts
@@ -95,6 +96,8 @@ type RaftMember struct {
 	// Paused reports that an operator has paused the shard. If the member is a separate server, neither start nor
 	// repair that server until the pause ends, despite rule 1. A member that runs inside your process ignores Paused.
 	Paused bool
+	// Stamp is the latest stamp that AdvanceStamps has returned for this member, or 0. See Stamper.
+	Stamp Stamp
 	// Notify makes Cairn read the member's status soon. It does not block, and may be called at any time.
 	Notify func()
 }
@@ -146,6 +149,8 @@ type RaftStatus struct {
 	// Lost reports that the member can never take part under its ID again, for example because its log is damaged.
 	// Cairn then replaces it by a new member on the same node, and a Keeper sets its data aside.
 	Lost bool
+	// RolledBack reports that the member's data lacks RaftMember.Stamp. It implies Lost.
+	RolledBack bool
 	// Conditions describe what is wrong with the member. Cairn repeats Start for one that is Down, and moves the
 	// leadership away from one that is Degraded. It replaces a member that stays Unfit or Down for replace_after.
 	Conditions Conditions

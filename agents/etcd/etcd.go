@@ -23,7 +23,8 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
-// Storage implements supervisor.Agent, shard.Raft and shard.Keeper. It runs one etcd server for each copy.
+// Storage implements supervisor.Agent, shard.Raft, shard.Keeper and shard.Stamper. It runs one etcd server for each
+// copy.
 type Storage struct {
 	cfg       Config
 	log       *slog.Logger
@@ -36,7 +37,7 @@ type Storage struct {
 	servers map[shard.ID]*server
 }
 
-// Open starts a server for each shard in cfg.Directory, without waiting for a call from Cairn.
+// Open starts a server for each shard in cfg.Directory. Each waits up to shard.StartPatience for a call of Start.
 func Open(cfg Config, log *slog.Logger) (*Storage, error) {
 	cfg.EnsureDefaults()
 	if err := cfg.CheckProgram(); err != nil {
@@ -109,6 +110,7 @@ func (s *Storage) Start(_ context.Context, m shard.RaftMember) error {
 		return err
 	}
 	srv.notify = m.Notify
+	srv.stamps.onStart()
 	s.add(srv)
 	return nil
 }
@@ -172,6 +174,7 @@ func (s *Storage) newServer(m membership) (*server, error) {
 		state:      health.StateStopped,
 		status:     shard.RaftStatus{Identity: m.Identity},
 		notify:     func() {},
+		stamps:     stamps{started: make(chan struct{})},
 	}
 	srv.warnings = health.NewWarnings(log, srv.notifyCairn)
 	return srv, nil

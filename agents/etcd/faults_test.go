@@ -22,8 +22,6 @@ import (
 	"github.com/cairndb/cairn/shard/faulttest"
 )
 
-const rolledBackMajority = "etcd elects its own leader, and cannot tell a member with an older disk from a slow one"
-
 func TestFaults(t *testing.T) {
 	if _, err := exec.LookPath("etcd"); err != nil {
 		t.Skip("SKIPPED:", err)
@@ -33,10 +31,6 @@ func TestFaults(t *testing.T) {
 		Port:   2379,
 		Data:   "*/data",
 		Create: []string{"--storage", "etcd"},
-		Limits: map[string]string{
-			"roll-back-disk/all":                            rolledBackMajority,
-			"lag-follower+stop-other+roll-back-disk/leader": rolledBackMajority,
-		},
 		Agent: func(m faulttest.Machine) ([]string, error) {
 			file := filepath.Join(m.Etc, "etcd.yaml")
 			text := fmt.Appendf(nil, "group: %s\ndirectory: %q\nlisten: %s:2379\n", faulttest.Group, m.Dir, m.IP)

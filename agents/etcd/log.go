@@ -26,6 +26,8 @@ const (
 	// first and then renames. So etcd itself deletes the marker before the member can vote, and a member that later
 	// loses its data cannot start without it.
 	newMarker = memberDir + "/wal.tmp/new"
+	// stampFile is inside etcd's own directory, so that each backup of the log includes it.
+	stampFile = memberDir + "/cairn-stamp"
 )
 
 // The reasons why a member is lost.
@@ -36,7 +38,10 @@ const (
 	lostReplaced   = "the member was removed from etcd, and added again"
 )
 
-var errNotAdded = errors.New("the leader has not added this member")
+var (
+	errNotAdded   = errors.New("the leader has not added this member")
+	errRolledBack = errors.New(lostRolledBack)
+)
 
 // readMembership returns the member in the directory of a shard, or nil. Data without a known member, such as a
 // restored snapshot, gets an Identity in no cluster. So Cairn sets it aside, unless a recovery chooses it.
@@ -116,9 +121,13 @@ func (s *server) inspect(isRunning bool) (lost string) {
 	case m.EtcdID == 0 && !isRunning && !disk.Exists(s.path(newMarker)): // a running etcd may be creating the log
 		lost = lostMissing
 	}
+	if _, err := s.readStamp(m); lost == "" && errors.Is(err, errRolledBack) {
+		lost = lostRolledBack
+	}
 	s.update(func(st *shard.RaftStatus) {
 		st.LastIndex, st.LastTerm = log.LastIndex, log.LastTerm
 		st.Lost, s.lost = lost != "", lost
+		st.RolledBack = lost == lostRolledBack
 	})
 	return lost
 }
@@ -129,6 +138,9 @@ func (m membership) isRecovering() bool { return m.Mode == shard.Recover && m.Et
 // not start yet.
 func (s *server) prepare(ctx context.Context) ([]string, error) {
 	m := s.currentMembership()
+	if _, err := s.readStamp(m); err != nil {
+		return nil, err
+	}
 	self, _ := m.peerURL(shard.Peer{Member: m.Member, Endpoint: s.cfg.Listen}) // newServer has checked that endpoint
 	switch {
 	case m.EtcdID != 0 && m.Listen != s.cfg.Listen:
@@ -150,7 +162,7 @@ func (s *server) prepare(ctx context.Context) ([]string, error) {
 		return nil, errNotAdded
 	}
 	if len(m.find(members, m.Member).ClientURLs) > 0 { // it has run, so its disk has returned to a time before that
-		return nil, errors.Join(errors.New(lostRolledBack), s.markLost(lostRolledBack))
+		return nil, errors.Join(errRolledBack, s.markLost(lostRolledBack))
 	}
 	return m.initialCluster("existing", members), nil
 }

@@ -32,6 +32,7 @@ type membership struct {
 	EtcdID        uint64       // the owner of the member's log, once that exists
 	Lost          string       // why the member must not run again although it has its log, or ""
 	Paused        bool         // see shard.RaftMember.Paused
+	Stamp         shard.Stamp  // one that the member's data has had; the file may have an earlier one
 }
 
 // etcdMember is a member as etcd lists it at the path /members of a peer URL.

@@ -40,6 +40,7 @@ type server struct {
 	launcher process.Launcher // without a pid file, so no server outlives its agent; only run uses it
 	tail     wal.Tail         // after create, only inspect uses it
 	requests trafficReader    // only poll uses it
+	stamps   stamps
 
 	changing sync.Mutex // serializes change
 	storing  sync.Mutex // serializes store
@@ -69,8 +70,10 @@ func (s *server) start() {
 		cancel()
 		wg.Wait()
 		router.Close()
+		s.stamps.close()
 	})
 	wg.Go(func() {
+		s.stamps.awaitStart(ctx)
 		for ; ctx.Err() == nil; pause(ctx, retryInterval) {
 			if s.currentMembership().Paused { // the operator may be working on the files
 				s.onObstacle(fmt.Errorf("etcd is stopped, and the shard is paused: run cairn shard resume %s", s.name))
@@ -235,8 +238,14 @@ func stateOf(own *clientv3.StatusResponse) string {
 
 // adopt takes over the arguments of a repeated Start.
 func (s *server) adopt(args shard.RaftMember) error {
-	s.update(func(*shard.RaftStatus) { s.notify = args.Notify })
-	if m := s.currentMembership(); slices.Equal(args.Peers, m.Peers) && args.Paused == m.Paused {
+	s.update(func(*shard.RaftStatus) {
+		s.notify = args.Notify
+		s.membership.requireStamp(args.Stamp)
+	})
+	defer s.stamps.onStart() // etcd must not start before it is known whether the shard is paused
+	m := s.currentMembership()
+	_, stampErr := s.readStamp(m)
+	if slices.Equal(args.Peers, m.Peers) && args.Paused == m.Paused && !errors.Is(stampErr, errRolledBack) {
 		return nil
 	}
 	return s.store(func(m *membership) {
@@ -257,7 +266,7 @@ func (s *server) update(f func(*shard.RaftStatus)) {
 	defer s.mu.Unlock()
 	old, st, conditions := s.status, &s.status, s.conditions()
 	f(st)
-	if st.Leader != old.Leader || st.Term != old.Term || st.Lost != old.Lost ||
+	if st.Leader != old.Leader || st.Term != old.Term || st.Lost != old.Lost || st.RolledBack != old.RolledBack ||
 		!slices.Equal(st.Members, old.Members) || !s.conditions().SameKinds(conditions) {
 		s.notify()
 	}

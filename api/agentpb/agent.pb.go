@@ -1967,6 +1967,7 @@ type StartMemberRequest struct {
 	Voters        []*Peer                `protobuf:"bytes,3,rep,name=voters,proto3" json:"voters,omitempty"`
 	Peers         []*Peer                `protobuf:"bytes,4,rep,name=peers,proto3" json:"peers,omitempty"`
 	Paused        bool                   `protobuf:"varint,5,opt,name=paused,proto3" json:"paused,omitempty"`
+	Stamp         uint64                 `protobuf:"fixed64,6,opt,name=stamp,proto3" json:"stamp,omitempty"` // with the feature "stamp": see shard.RaftMember.Stamp
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2034,6 +2035,13 @@ func (x *StartMemberRequest) GetPaused() bool {
 		return x.Paused
 	}
 	return false
+}
+
+func (x *StartMemberRequest) GetStamp() uint64 {
+	if x != nil {
+		return x.Stamp
+	}
+	return 0
 }
 
 type StartMemberResponse struct {
@@ -2609,6 +2617,7 @@ type MemberStatus struct {
 	Needs         map[string]int64       `protobuf:"bytes,12,rep,name=needs,proto3" json:"needs,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // bytes by use
 	Archive       *metapb.ShardArchive   `protobuf:"bytes,13,opt,name=archive,proto3" json:"archive,omitempty"`
 	Connection    string                 `protobuf:"bytes,14,opt,name=connection,proto3" json:"connection,omitempty"`
+	RolledBack    bool                   `protobuf:"varint,15,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2739,6 +2748,13 @@ func (x *MemberStatus) GetConnection() string {
 		return x.Connection
 	}
 	return ""
+}
+
+func (x *MemberStatus) GetRolledBack() bool {
+	if x != nil {
+		return x.RolledBack
+	}
+	return false
 }
 
 type MemberProgress struct {
@@ -5739,13 +5755,14 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06member\x18\x03 \x01(\x04R\x06member\":\n" +
 	"\x04Peer\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\x04R\x06member\x12\x1a\n" +
-	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\xeb\x01\n" +
+	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\x81\x02\n" +
 	"\x12StartMemberRequest\x124\n" +
 	"\bidentity\x18\x01 \x01(\v2\x18.cairn.agent.v1.IdentityR\bidentity\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.cairn.agent.v1.StartModeR\x04mode\x12,\n" +
 	"\x06voters\x18\x03 \x03(\v2\x14.cairn.agent.v1.PeerR\x06voters\x12*\n" +
 	"\x05peers\x18\x04 \x03(\v2\x14.cairn.agent.v1.PeerR\x05peers\x12\x16\n" +
-	"\x06paused\x18\x05 \x01(\bR\x06paused\"\x15\n" +
+	"\x06paused\x18\x05 \x01(\bR\x06paused\x12\x14\n" +
+	"\x05stamp\x18\x06 \x01(\x06R\x05stamp\"\x15\n" +
 	"\x13StartMemberResponse\"S\n" +
 	"\x11AddLearnerRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -5769,7 +5786,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x12ListMembersRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"M\n" +
 	"\x13ListMembersResponse\x126\n" +
-	"\amembers\x18\x01 \x03(\v2\x1c.cairn.agent.v1.MemberStatusR\amembers\"\xd7\x04\n" +
+	"\amembers\x18\x01 \x03(\v2\x1c.cairn.agent.v1.MemberStatusR\amembers\"\xf8\x04\n" +
 	"\fMemberStatus\x124\n" +
 	"\bidentity\x18\x01 \x01(\v2\x18.cairn.agent.v1.IdentityR\bidentity\x12\x16\n" +
 	"\x06leader\x18\x02 \x01(\x04R\x06leader\x12\x12\n" +
@@ -5791,7 +5808,9 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\aarchive\x18\r \x01(\v2\x1b.cairn.meta.v1.ShardArchiveR\aarchive\x12\x1e\n" +
 	"\n" +
 	"connection\x18\x0e \x01(\tR\n" +
-	"connection\x1a8\n" +
+	"connection\x12\x1f\n" +
+	"\vrolled_back\x18\x0f \x01(\bR\n" +
+	"rolledBack\x1a8\n" +
 	"\n" +
 	"NeedsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +

@@ -15,7 +15,8 @@ func TestSizesMatchTutorial(t *testing.T) {
 		{200, []string{"db.go", "table.go", "client.go"}},
 		{150, []string{"adapter/adapter.go"}},
 		{60, []string{"adapter/keep.go"}},
-		{330, []string{"multiraft/host.go", "multiraft/member.go", "multiraft/transport.go"}},
+		{40, []string{"adapter/stamp.go"}},
+		{400, []string{"multiraft/host.go", "multiraft/member.go", "multiraft/stamp.go", "multiraft/transport.go"}},
 	} {
 		lines := 0
 		for _, file := range part.files {

@@ -27,6 +27,7 @@ func EncodeRaftMember(m shard.RaftMember) *agentpb.StartMemberRequest {
 		Voters:   ConvertAll(m.Voters, EncodePeer),
 		Peers:    ConvertAll(m.Peers, EncodePeer),
 		Paused:   m.Paused,
+		Stamp:    uint64(m.Stamp),
 	}
 }
 
@@ -38,6 +39,7 @@ func DecodeRaftMember(m *agentpb.StartMemberRequest) shard.RaftMember {
 		Voters:   ConvertAll(m.GetVoters(), DecodePeer),
 		Peers:    ConvertAll(m.GetPeers(), DecodePeer),
 		Paused:   m.GetPaused(),
+		Stamp:    shard.Stamp(m.GetStamp()),
 	}
 }
 
@@ -52,6 +54,7 @@ func EncodeRaftStatus(s shard.RaftStatus) *agentpb.MemberStatus {
 		Members:    ConvertAll(s.Members, encodeMemberProgress),
 		Bytes:      s.Bytes,
 		Lost:       s.Lost,
+		RolledBack: s.RolledBack,
 		Conditions: EncodeConditions(s.Conditions),
 		Requests:   s.Usage.Requests,
 		CopyMicros: s.Usage.CopyTime.Microseconds(),
@@ -72,6 +75,7 @@ func DecodeRaftStatus(s *agentpb.MemberStatus) shard.RaftStatus {
 		Members:    ConvertAll(s.GetMembers(), decodeMemberProgress),
 		Bytes:      s.GetBytes(),
 		Lost:       s.GetLost(),
+		RolledBack: s.GetRolledBack(),
 		Conditions: DecodeConditions(s.GetConditions()),
 		Usage: shard.Usage{
 			Requests: s.GetRequests(),

@@ -25,8 +25,10 @@ const frameBytes = 8 // the length and the checksum
 // header is what a member stores besides the state of Raft.
 type header struct {
 	shard.Identity
-	Mode      shard.StartMode
-	Endpoints map[uint64]string // the last known ones, by member
+	Mode       shard.StartMode
+	Endpoints  map[uint64]string // the last known ones, by member
+	Stamp      shard.Stamp
+	RolledBack bool // Start has had a later stamp
 }
 
 // stored is the content of a log.

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -35,6 +36,8 @@ type loop struct {
 	heardAt    map[uint64]time.Time // by member
 	snapshotAt map[uint64]time.Time // when the last snapshot was sent, by member
 	history    []uint64             // the applied index at each tick of the last maxLag
+
+	stampedBytes int64 // the size of the log after the latest stamp
 }
 
 // proposal waits for its entry. done receives nil if that entry can no longer commit.
@@ -76,7 +79,8 @@ func newLoop(m *member, s *stored, t *transport, logger *slog.Logger) *loop {
 func (l *loop) run() {
 	for m := l.member; l.handleAll(); {
 		if endpoints := m.knownEndpoints(); !maps.Equal(endpoints, l.log.Endpoints) {
-			next := header{Identity: m.id, Mode: l.log.Mode, Endpoints: endpoints}
+			next := l.log.header
+			next.Endpoints = endpoints
 			if !l.save(&raftpb.Message{Context: next.encode()}) {
 				return
 			}
@@ -145,6 +149,21 @@ func (l *loop) save(record *raftpb.Message) bool {
 		}
 	}
 	return true
+}
+
+// advanceStamp returns the next stamp, or 0 if the member needs none or cannot store it.
+func (l *loop) advanceStamp() shard.Stamp {
+	if isDue := l.member.needsStamp.Swap(false); !isDue && l.log.bytes == l.stampedBytes {
+		return 0
+	}
+	next := l.log.header
+	next.Stamp = next.Stamp.Next(rand.Uint64())
+	if l.log.append(&raftpb.Message{Context: next.encode()}) != nil {
+		return 0
+	}
+	l.stampedBytes = l.log.bytes
+	l.member.stamp.Store(uint64(next.Stamp))
+	return next.Stamp
 }
 
 func (l *loop) restore(s *raftpb.Snapshot) {
@@ -232,6 +251,7 @@ func (l *loop) report(failure string) {
 		LastIndex:  last,
 		Bytes:      l.log.bytes,
 		Lost:       l.log.damaged,
+		RolledBack: l.log.RolledBack,
 		Conditions: shard.Failed(failure),
 	}
 	st.LastTerm, _ = l.log.memory.Term(last) // the last entry always has a term

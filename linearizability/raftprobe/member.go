@@ -34,6 +34,12 @@ type member struct {
 	stopped  chan struct{}
 	requests atomic.Uint64
 
+	started    context.Context // ends with the first Start of this process
+	endWait    context.CancelFunc
+	stamp      atomic.Uint64 // the latest durable one
+	runs       atomic.Bool   // the wait for Start is over
+	needsStamp atomic.Bool   // Start was called after that stamp
+
 	mu        sync.Mutex
 	reported  shard.RaftStatus
 	notify    func() // nil before the first Start of this process
@@ -49,7 +55,7 @@ var (
 	errStopped   = errors.New("the member has stopped")
 )
 
-// startMember runs the member of a log. A member with a damaged log only reports that it is lost.
+// startMember runs the member of a log. A member with a damaged or outdated log only reports that it is lost.
 func startMember(s *stored, t *transport, logger *slog.Logger) (*member, error) {
 	m := &member{
 		id:        s.Identity,
@@ -60,6 +66,8 @@ func startMember(s *stored, t *transport, logger *slog.Logger) (*member, error) 
 	}
 	maps.Copy(m.endpoints, s.Endpoints)
 	m.ctx, m.cancel = context.WithCancel(context.Background())
+	m.started, m.endWait = context.WithCancel(m.ctx)
+	m.stamp.Store(uint64(s.Stamp))
 	m.loop = newLoop(m, s, t, logger)
 	node, err := raft.NewRawNode(&raft.Config{
 		ID:                        s.Member,
@@ -80,9 +88,12 @@ func startMember(s *stored, t *transport, logger *slog.Logger) (*member, error) 
 	m.loop.report("" /* failure */)
 	go func() {
 		defer close(m.stopped)
-		if !s.damaged {
-			m.loop.run()
+		if s.damaged || s.RolledBack {
+			return
 		}
+		sleep(m.started, shard.StartPatience)
+		m.runs.Store(true)
+		m.loop.run()
 	}()
 	return m, nil
 }
@@ -100,6 +111,8 @@ func (m *member) adopt(args shard.RaftMember) {
 		m.endpoints[p.Member] = p.Endpoint
 	}
 	m.mu.Unlock()
+	m.needsStamp.Store(true)
+	m.endWait()
 	select {
 	case m.restart <- struct{}{}:
 	default:
@@ -160,8 +173,11 @@ func (m *member) receive(e envelope) {
 
 func (m *member) tick() { m.loop.tick() }
 
-// enqueue passes a function to the loop, or drops it if the queue is full.
+// enqueue passes a function to the loop, or drops it if the loop does not run yet, or its queue is full.
 func (m *member) enqueue(f func()) {
+	if !m.runs.Load() {
+		return
+	}
 	select {
 	case m.calls <- f:
 	default:

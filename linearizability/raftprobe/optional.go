@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"sync"
 	"time"
 
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
@@ -61,6 +62,34 @@ func (d *DB) DeleteKept(ctx context.Context, name string) error {
 		}
 	}
 	return err
+}
+
+// AdvanceStamps implements shard.Stamper.
+func (d *DB) AdvanceStamps(ctx context.Context) (map[shard.ID]shard.Stamp, error) {
+	ctx, cancel := context.WithTimeout(ctx, diskPatience) // a member may go down, and then answers no call
+	defer cancel()
+	all := map[shard.ID]shard.Stamp{}
+	var mu sync.Mutex
+	var wg sync.WaitGroup
+	for _, m := range d.list() {
+		if m.started.Err() == nil || len(m.status().Conditions) > 0 {
+			continue
+		}
+		wg.Go(func() {
+			var stamp shard.Stamp
+			err := m.call(ctx, func() error {
+				stamp = m.loop.advanceStamp()
+				return nil
+			})
+			mu.Lock()
+			defer mu.Unlock()
+			if err == nil && stamp != 0 {
+				all[m.id.Shard] = stamp
+			}
+		})
+	}
+	wg.Wait()
+	return all, nil
 }
 
 // BackUp implements shard.Archiver. The name of a backup is the time of its start, in Unix microseconds.

@@ -108,6 +108,9 @@ func (d *DB) Start(ctx context.Context, args shard.RaftMember) error {
 	}
 	switch m := d.member(args.Shard); {
 	case m != nil && m.id == args.Identity:
+		if err := d.checkStamp(m, args.Stamp); err != nil {
+			return err
+		}
 	case m != nil && args.Mode != shard.Recover:
 		return fmt.Errorf("the node has the member %+v", m.id)
 	default:
@@ -193,6 +196,21 @@ func (d *DB) create(args shard.RaftMember) error {
 		return err
 	}
 	return d.run(path)
+}
+
+// checkStamp stops a member for good if its log lacks a stamp.
+func (d *DB) checkStamp(m *member, stamp shard.Stamp) error {
+	if st := m.status(); st.Lost || st.RolledBack || shard.Stamp(m.stamp.Load()).Includes(stamp) {
+		return nil
+	}
+	m.stop()
+	log := m.loop.log
+	next := log.header
+	next.RolledBack = true
+	if err := log.append(&raftpb.Message{Context: next.encode()}); err != nil {
+		return err
+	}
+	return d.run(log.path)
 }
 
 // run starts the member that has a log.

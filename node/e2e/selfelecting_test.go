@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/linearizability/raftprobe"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/agent"
 )
 
@@ -250,6 +251,89 @@ func TestSelfElectingCopyWithDamagedLogIsSetAside(t *testing.T) {
 	c.awaitNewMember(1, former)
 	c.wantOutput("db2 +orders/set-aside-0-", "shard kept ls")
 	c.wantService("after the damage")
+}
+
+// rollBackSecondMember lets only db1 and db2 acknowledge a write. It then kills their databases, and restarts that of
+// db2 on older data, beside that of db3.
+func (c *probed) rollBackSecondMember() {
+	restore := c.snapshot(c.dataOf(1))
+	c.agents[2].kill()
+	c.wantService("after the snapshot")
+	<-time.After(stampTime)
+	c.agents[0].kill()
+	c.agents[1].kill()
+	restore()
+	c.agents[2].start()
+	<-time.After(stampTime) // until db3 asks for votes
+	c.agents[1].start()
+}
+
+func TestSelfElectingMemberWithOlderDiskCompletesNoMajority(t *testing.T) {
+	c := startSelfElecting(t, 3, 3)
+	former := c.memberOn(1)
+	c.rollBackSecondMember()
+	c.wantWrites("no running member has the last write", false)
+	c.awaitOutput("db2 .*older than what the copy has acknowledged", "events --kind copy-lost")
+	c.awaitOutput("orders/0 on db2: the data is older .*\n.*cairn shard recover orders/0 --dry-run", "status")
+
+	c.procs[1].kill()
+	c.agents[1].kill()
+	c.agents[1].start()
+	<-time.After(shard.StartPatience)
+	c.wantWrites("after a restart without the node", false)
+
+	c.procs[1].start()
+	c.agents[0].start()
+	c.wantService("the last write is back")
+	c.awaitNewMember(1, former)
+	c.wantOutput("db2 +orders/set-aside-0-", "shard kept ls")
+	c.agents[0].kill()
+	c.wantService("with the new member")
+}
+
+// The nodes restart too, so only their stores have the stamps.
+func TestSelfElectingShardWithOnlyOlderDisksWaitsForRecovery(t *testing.T) {
+	c := startSelfElecting(t, 3, 3)
+	var restores []func()
+	for i := range c.agents {
+		restores = append(restores, c.snapshot(c.dataOf(i)))
+	}
+	kept := slices.Clone(c.acked)
+	c.wantService("after the snapshots")
+	<-time.After(stampTime)
+	for i, restore := range restores {
+		c.procs[i].kill()
+		c.agents[i].kill()
+		restore()
+	}
+	c.endFaults()
+	c.wantWrites("no member has the last write", false)
+	c.awaitOutput("exit 0", recoverShard)
+	c.acked = kept
+	c.wantService("after the recovery")
+	c.wantOutput("possible-loss +orders/0", "events --kind possible-loss")
+	c.awaitHealth(2)
+	c.wantOutput(`(?s)(orders/set-aside-0-.*){2}`, "shard kept ls")
+}
+
+func TestSelfElectingLossOfPowerIsNoRollback(t *testing.T) {
+	c := startSelfElecting(t, 3, 3)
+	for round := range 12 {
+		for range 10 + round {
+			c.put(time.Second)
+			<-time.After(130 * time.Millisecond)
+		}
+		for _, p := range c.procs[round%3:] {
+			c.machines[p].LosePower()
+		}
+		<-time.After(time.Second)
+		c.endFaults()
+		c.wantService("after a loss of power")
+	}
+	c.awaitHealth(2)
+	if err := c.output("orders/0", "events --kind copy-lost"); err == nil {
+		t.Errorf("a member counts as lost:\n%s", c.cairn("events", "--kind", "copy-lost"))
+	}
 }
 
 // The database of db3 answers, but its member cannot write its log.

@@ -238,11 +238,18 @@ func (cl *claim) markStarting(member uint64) error {
 		return nil
 	}
 	cl.copy.updateUnlessRestarted(func() { cl.creating = true })
-	return cl.update(func(r *metapb.ShardCopy) { r.MemberId, r.MemberExists = member, false })
+	return cl.update(func(r *metapb.ShardCopy) {
+		r.MemberId, r.MemberExists = member, false
+		r.Stamp = 0
+	})
 }
 
-// markStarted records that the storage has the member of markStarting. The claim is locked.
+// markStarted records that the storage has the member of markStarting. Until then, a stamp may be that of a former
+// member. The claim is locked.
 func (cl *claim) markStarted() error {
+	if !cl.record.GetMemberExists() {
+		cl.dataSince = time.Now()
+	}
 	return cl.update(func(r *metapb.ShardCopy) { r.MemberExists = true })
 }
 

@@ -22,16 +22,19 @@ type conditions struct {
 	// copy.mu guards these fields.
 	current   []*metapb.Condition // those that can affect a decision; replaced, and never modified
 	progress  progress
-	unhealthy bool // the copy is in the list of its group
-	polling   bool // a call of poll is scheduled
-	isLost    bool // the copy is a member of a shard.Raft that cannot continue under its ID
+	unhealthy bool   // the copy is in the list of its group
+	polling   bool   // a call of poll is scheduled
+	lost      string // why the copy is a member of a shard.Raft that cannot continue under its ID, or ""
 
 	checked   shard.Conditions // what the latest Check has found, beyond the conditions of the status
 	checkedAt time.Time
 }
 
-// lostMember describes a copy with conditions.isLost.
-const lostMember = "the member has lost its log, and needs a leader to join again"
+// The values of conditions.lost.
+const (
+	lostMember       = "the member has lost its log, and needs a leader to join again"
+	rolledBackMember = leadership.RolledBack + ", so the member has stopped, and needs a leader to join again"
+)
 
 // update brings the conditions up to date. Only a new kind or effect, or progress that stops or resumes, reaches the
 // journal. copy.mu is held.
@@ -57,12 +60,14 @@ func (cs *conditions) update() {
 	}
 }
 
-// setLost records whether the copy's member is lost. copy.mu is held.
-func (cs *conditions) setLost(isLost bool) {
-	if isLost != cs.isLost {
-		cs.isLost = isLost
-		cs.update()
+// setLost records why the copy's member is lost, or "". It reports whether that is new. copy.mu is held.
+func (cs *conditions) setLost(reason string) (changed bool) {
+	if reason == cs.lost {
+		return false
 	}
+	cs.lost = reason
+	cs.update()
+	return true
 }
 
 // setUnhealthy changes the group's list only if the copy's health has changed. So the copy of a dropped group does not
@@ -89,10 +94,10 @@ func (cs *conditions) collect(refusal string) shard.Conditions {
 			Effect: shard.Down,
 		})
 	}
-	if cs.isLost { // without a leader, nothing else shows that the copy does not work
+	if cs.lost != "" { // without a leader, nothing else shows that the copy does not work
 		all = append(slices.Clip(all), shard.Condition{
 			Kind:   "lost",
-			Text:   lostMember,
+			Text:   cs.lost,
 			Effect: shard.Down,
 		})
 	}

@@ -108,10 +108,13 @@ func (c *localCopy) warnings(fresh *shard.Status) (all []*clusterpb.Warning) {
 	if c.rolledBack.Load() {
 		add("copy-failed", leadership.RolledBack+", so it cannot lead until it has caught up")
 	}
-	if c.conditions.isLost {
-		add("copy-failed", lostMember)
-		all[len(all)-1].Next = "if its volume is missing, mount it. If most members have lost their logs: " +
-			"cairn shard recover " + c.shardName.String() + " --dry-run"
+	if lost := c.conditions.lost; lost != "" {
+		next := "if its volume is missing, mount it. If most members have lost their logs: "
+		if lost == rolledBackMember {
+			next = "start the members that have the later writes. If those writes are gone: "
+		}
+		add("copy-failed", lost)
+		all[len(all)-1].Next = next + "cairn shard recover " + c.shardName.String() + " --dry-run"
 	}
 	if obstacle := c.prober.obstacle(); obstacle != "" {
 		add("copy-failed", obstacle)

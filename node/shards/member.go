@@ -60,8 +60,10 @@ func (m *member) step(ctx context.Context, d *metapb.RangeDescriptor, id base.Re
 		f.Local, f.StorageError = nil, reasonOf(storageErr)
 		c.failures.add(storageErr)
 	}
+	var foundRollback bool
 	if storageErr == nil {
-		m.conditions.setLost(f.IsLost())
+		lost := whyLost(f)
+		foundRollback = m.conditions.setLost(lost) && lost == rolledBackMember
 	}
 	next := m.core.Next(f)
 	m.updateServing(f, r.term)
@@ -71,6 +73,10 @@ func (m *member) step(ctx context.Context, d *metapb.RangeDescriptor, id base.Re
 	}
 	m.backups.onStep(general)
 	c.mu.Unlock()
+	if foundRollback {
+		event := &clusterpb.Event{Kind: clusterpb.Kind_KIND_COPY_LOST, Message: rolledBackMember}
+		c.host.recordEvent(c.shardName, event)
+	}
 	switch {
 	case next.Action != selfelecting.Idle:
 		return false, m.carryOut(ctx, general, next)
@@ -233,6 +239,17 @@ func (m *member) retire(ctx context.Context, r selfelecting.Retirement) error {
 		return errors.New(next.Reason)
 	}
 	return nil
+}
+
+// whyLost returns the value for conditions.lost.
+func whyLost(f selfelecting.Facts) string {
+	switch {
+	case !f.IsLost():
+		return ""
+	case f.Local != nil && f.Local.RolledBack:
+		return rolledBackMember
+	}
+	return lostMember
 }
 
 func leaderNotReady(waitReason string) string {

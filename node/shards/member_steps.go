@@ -132,7 +132,13 @@ func (m *member) callStart(ctx context.Context, args selfelecting.StartArgs) err
 	if err != nil {
 		return err
 	}
-	if err := m.claim.withLock(ctx, func() error { return m.claim.markStarting(args.Member) }); err != nil {
+	var stamp shard.Stamp
+	err = m.claim.withLock(ctx, func() error {
+		err := m.claim.markStarting(args.Member)
+		stamp = shard.Stamp(m.claim.stored().GetStamp())
+		return err
+	})
+	if err != nil {
 		return err
 	}
 	encode := func(p selfelecting.Peer) shard.Peer { return shard.Peer(p) }
@@ -144,6 +150,7 @@ func (m *member) callStart(ctx context.Context, args selfelecting.StartArgs) err
 		Voters:   agentwire.ConvertAll(args.Voters, encode),
 		Peers:    agentwire.ConvertAll(args.Peers, encode),
 		Paused:   args.Paused,
+		Stamp:    stamp,
 		Notify:   func() { c.group.monitor.notify(c.shard) },
 	})
 	if err != nil {

@@ -193,7 +193,14 @@ func statusFacts(st *shard.RaftStatus) *selfelecting.Status {
 	if st == nil {
 		return nil
 	}
-	out := &selfelecting.Status{Cluster: st.Cluster, Member: st.Member, Leader: st.Leader, Term: st.Term, Lost: st.Lost}
+	out := &selfelecting.Status{
+		Cluster:    st.Cluster,
+		Member:     st.Member,
+		Leader:     st.Leader,
+		Term:       st.Term,
+		Lost:       st.Lost || st.RolledBack,
+		RolledBack: st.RolledBack,
+	}
 	for _, p := range st.Members {
 		out.Members = append(out.Members, selfelecting.Progress{Member: p.Member, Voter: p.Voter, CaughtUp: p.CaughtUp})
 	}

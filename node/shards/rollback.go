@@ -22,6 +22,9 @@ import (
 //
 // Such a copy is still a valid prefix of the shard's log, so nothing is deleted, and it follows like any other. But it
 // lacks writes that it has acknowledged, so its answer to Fence does not count until it has caught up with a leader.
+//
+// A member of a shard.Raft has also forgotten its votes. Its database gets the stamp with Start, and reports the member
+// as lost if the data lacks it. So for such a copy, this file only records the stamps.
 
 // rollback detects that the data of a copy was rolled back, and then waits until the copy has caught up.
 type rollback struct {
@@ -48,6 +51,9 @@ func (rb *rollback) onAdvanced(a advancedStamp) (done bool) {
 	defer rb.claim.unlock()
 	if !rb.claim.hasDescribedDataSince(a.calledAt) {
 		return true
+	}
+	if r := rb.claim.stored(); r.MemberId != 0 {
+		return !r.MemberExists || rb.claim.recordStamp(a.stamp) == nil
 	}
 	if err := rb.check(a.stamp - 1); err != nil {
 		return false

@@ -15,7 +15,8 @@ import (
 )
 
 // stamper advances the stamps of one storage's copies, and passes them to those copies (rollback.go). That call syncs
-// the database's disk whenever the database writes, so it also shows whether that disk hangs or is slow.
+// the database's disk whenever the database writes, so it also shows whether that disk hangs or is slow. That
+// is ignored for a shard.Raft, which replaces a leader with such a disk itself.
 type stamper struct {
 	host     *host
 	registry *registry
@@ -31,7 +32,7 @@ type stamper struct {
 
 // newStamper returns the stamper of a group, or nil if its storage is not a shard.Stamper.
 func newStamper(h *host, reg *registry, g *localGroup) *stamper {
-	storage, ok := g.Storage.(shard.Stamper)
+	storage, ok := g.database().(shard.Stamper)
 	if !ok {
 		return nil
 	}
@@ -50,7 +51,7 @@ func (s *stamper) run() {
 		for id, stamp := range stamps {
 			s.unrecorded[id] = advancedStamp{stamp, calledAt}
 		}
-		if len(stamps) > 0 { // otherwise the storage has written nothing
+		if len(stamps) > 0 && s.group.raft() == nil { // without stamps, the storage has written nothing
 			s.onSynced(time.Since(calledAt), stamps)
 		}
 		maps.DeleteFunc(s.unrecorded, func(id shard.ID, a advancedStamp) bool {
@@ -77,7 +78,7 @@ func (s *stamper) advance() map[shard.ID]shard.Stamp {
 		case <-s.host.ctx.Done():
 			return nil
 		}
-		if waited >= hungDiskTimeout {
+		if waited >= hungDiskTimeout && s.group.raft() == nil {
 			s.setHung(true)
 		}
 	}

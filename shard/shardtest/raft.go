@@ -61,6 +61,7 @@ var raftChecks = []raftCheck{
 	{"DeleteForgetsMember", deleteForgetsMember},
 	{"ShardsAreIndependent", shardsAreIndependent},
 	{"SetAsideKeepsData", setAsideKeepsData},
+	{"RolledBackMemberStops", rolledBackMemberStops},
 
 	{"LeaderMoves", leaderMoves},
 	{"TransferReachesEachVoter", transferReachesEachVoter},
@@ -110,12 +111,18 @@ const (
 	ruleOneMember rule = "Start must fail if the node has another member of the shard, unless the mode is Recover. " +
 		"Compare the whole Identity, and leave the existing member as it is."
 	ruleRestart rule = "Rule 1: store the Identity and the first configuration before Start returns. " +
-		"After a restart, run all members without waiting for Start."
+		"After a restart, run all members even if Start is not called."
 	ruleDelete rule = "Delete must stop the member, and delete its data and its Identity. " +
 		"It must succeed if the node has no such member."
 	ruleShards rule = "Keep the members of different shards apart, even if they have the same Cluster and Member."
 	ruleKeeper rule = "SetAside must stop the member, and move its data and its Identity to a place that only " +
 		"DeleteKept changes. ListKept must report the shard, the size, the location and the time."
+	ruleStamp rule = "AdvanceStamps must return a new, durable stamp for a member after Start, and after its log has " +
+		"changed. Start must accept that stamp."
+	ruleAwaitStart rule = "After a restart, a member with stamps must neither take part nor get a stamp until Start " +
+		"is called. It takes part without Start only after shard.StartPatience."
+	ruleRolledBack rule = "If the member's stamp does not include RaftMember.Stamp, stop the member, keep its log, " +
+		"and report RaftStatus.RolledBack, also after a restart."
 
 	ruleIdentity rule = "Rule 2: ignore each message that is meant for another Identity. " +
 		"Send the receiver's Shard, Cluster and Member with each connection or message, and compare all three."

@@ -14,6 +14,7 @@ import (
 type raftRemote struct {
 	shard.Raft
 	shard.Keeper
+	shard.Stamper
 	Agent
 	remote *remote
 }
@@ -41,7 +42,7 @@ func raftThroughAgent(open openAgent) func(string, net.Listener) (RaftDatabase, 
 		if err != nil {
 			return nil, err
 		}
-		return raftRemote{Raft: agentwire.NewRaftClient(r.rpc), Keeper: r, Agent: r.agent, remote: r}, nil
+		return raftRemote{Raft: agentwire.NewRaftClient(r.rpc), Keeper: r, Stamper: r, Agent: r.agent, remote: r}, nil
 	}
 }
 

@@ -50,6 +50,7 @@ type member struct {
 	node   *raftNode
 	mode   shard.StartMode
 	voters []shard.Peer
+	stamp  shard.Stamp // the latest that AdvanceStamps has returned
 	// started reports that the node has the member.
 	started  bool
 	notified chan struct{}    // capacity 1: the database has called the Notify of the latest Start

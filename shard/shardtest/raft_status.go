@@ -24,6 +24,7 @@ func caughtUpFollowsMember(c *cluster) {
 		c.stop(m.node)
 		c.awaitBehind(m, "although it is stopped", ruleCaughtUp)
 		c.restart(m.node)
+		c.start(m)
 		c.awaitCaughtUp(ruleRestart, m)
 	}
 }

@@ -45,7 +45,7 @@ func without(members []*member, omitted ...*member) []*member {
 func (c *cluster) startRequest(m *member) request {
 	notified := make(chan struct{}, 1)
 	m.notified = notified
-	args := shard.RaftMember{Identity: m.Identity, Mode: m.mode, Voters: m.voters}
+	args := shard.RaftMember{Identity: m.Identity, Mode: m.mode, Voters: m.voters, Stamp: m.stamp}
 	args.Notify = func() {
 		select {
 		case notified <- struct{}{}:

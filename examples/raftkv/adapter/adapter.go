@@ -48,7 +48,7 @@ func (a *Adapter) Start(ctx context.Context, spec shard.RaftMember) (err error) 
 	for _, p := range spec.Peers {
 		transport.SetEndpoint(p.Member, p.Endpoint)
 	}
-	return nil
+	return a.admit(spec)
 }
 
 // AddLearner implements shard.Raft. Like Promote and Remove, it commits an entry even if nothing changes.
@@ -141,6 +141,7 @@ func status(m *multiraft.Member) shard.RaftStatus {
 		st.Leader = number(leader)
 	}
 	if m.State() == raft.Shutdown {
+		st.RolledBack = m.IsRolledBack()
 		st.Conditions = shard.Failed("the member has stopped")
 	}
 	if st.Leader != st.Member {

@@ -34,6 +34,7 @@ type Member struct {
 	FSM       FSM
 	Transport *Transport
 	log       *raftboltdb.BoltStore
+	stamps    stamps
 }
 
 // watchedLog tells a member's transport how long a write has been running.
@@ -101,15 +102,21 @@ func (h *Host) Run(shard uint32) error {
 		return errors.Join(err, log.Close())
 	}
 	m.Transport = newTransport(m.Name, h.config.Logger)
+	if err := m.loadStamp(); err != nil {
+		return errors.Join(err, m.Transport.Close(), log.Close())
+	}
 	m.Raft, err = raft.NewRaft(h.configOf(m.Name), m.FSM, watchedLog{log, m.Transport}, log, snapshots, m.Transport)
 	if err != nil {
 		return errors.Join(err, m.Transport.Close(), log.Close())
 	}
 	m.RegisterObserver(raft.NewObserver(nil, false, m.Transport.onObservation))
+	if m.IsRolledBack() {
+		err = m.Stop()
+	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.members[shard] = m
-	return nil
+	return err
 }
 
 // Stop stops a member, and closes its files. It does nothing if m is nil or has stopped.

@@ -43,6 +43,7 @@ type stream struct {
 	endpoints sync.Map // from a member's path to its present HOST:PORT
 	incoming  chan net.Conn
 	closed    chan struct{}
+	heldUntil atomic.Pointer[time.Time] // the member has no connections before that time; nil: it was admitted
 }
 
 func newTransport(name Name, logger hclog.Logger) *Transport {
@@ -118,7 +119,7 @@ func (h *Host) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	var name Name
 	_, err := fmt.Sscanf(r.URL.Path, pathFormat, &name.Shard, &name.Cluster, &name.Member)
 	m := h.Member(name.Shard)
-	if err != nil || m == nil || m.Name != name {
+	if err != nil || m == nil || m.Name != name || m.Transport.stream.isHeld() {
 		http.NotFound(w, r)
 		return
 	}
@@ -135,6 +136,9 @@ func (h *Host) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *stream) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+	if s.isHeld() {
+		return nil, errHeld
+	}
 	endpoint, path, _ := strings.Cut(string(address), "/")
 	if present, ok := s.endpoints.Load("/" + path); ok {
 		endpoint = present.(string)

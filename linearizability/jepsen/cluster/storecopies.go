@@ -20,7 +20,7 @@ const (
 
 // CopyStore copies the directory of a node that is stopped or paused. restore replaces the directory by the copy.
 //
-// It leaves out a database that elects its own leaders. No Raft is safe on an older log, and Cairn cannot detect one.
+// It leaves out a database that elects its own leaders, which would run on its older log once the node has exited.
 func (c *Cluster) CopyStore(n *Node) (restore func() error, err error) {
 	dir := n.Dir
 	if c.Config.SelfElecting && n.Endpoint != "" {

@@ -5,6 +5,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
 // This file ends the life of a member. Its node asks the leader, because only a leader can show that the cluster works
@@ -82,6 +83,8 @@ func Dispose(d *metapb.RangeDescriptor, s *Status, claimed uint64, canKeep bool)
 		reason = fmt.Sprintf("this node has not started member %d", s.Member)
 	case d != nil && !inCluster:
 		reason = "the shard was recovered from another copy"
+	case d != nil && s.RolledBack:
+		reason = leadership.RolledBack
 	case d != nil && s.Lost:
 		reason = LostMember
 	default:

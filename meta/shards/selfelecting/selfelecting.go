@@ -56,6 +56,7 @@ type Status struct {
 	Cluster, Member uint64
 	Leader, Term    uint64
 	Lost            bool
+	RolledBack      bool       // the cause of Lost is that the data is older than its stamp
 	Members         []Progress // only on the leader
 }
 
@@ -202,7 +203,8 @@ func (s *Status) SameLeader(other *Status) bool {
 
 // Equal reports whether two statuses lead to the same steps. Both may be nil.
 func (s *Status) Equal(other *Status) bool {
-	return s.SameLeader(other) && (s == nil || s.Lost == other.Lost && slices.Equal(s.Members, other.Members))
+	return s.SameLeader(other) &&
+		(s == nil || s.Lost == other.Lost && s.RolledBack == other.RolledBack && slices.Equal(s.Members, other.Members))
 }
 
 // progressOf returns a member of the leader's configuration. It returns the zero value for any other member.
