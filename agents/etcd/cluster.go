@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"slices"
 	"sync"
@@ -184,13 +183,13 @@ func (m membership) listingOfPeers(ctx context.Context) []etcdMember {
 // membersAt returns the configuration that a server has applied. Unlike the API for clients, the one for peers also
 // answers on a learner, and without a quorum.
 func membersAt(ctx context.Context, a address) (members []etcdMember, _ error) {
-	err := get(ctx, "http://"+a.forPeers().String()+"/members", func(body io.Reader) error {
-		return json.NewDecoder(body).Decode(&members)
+	err := get(ctx, "http://"+a.forPeers().String()+"/members", func(resp *http.Response) error {
+		return json.NewDecoder(resp.Body).Decode(&members)
 	})
 	return members, err
 }
 
-func get(ctx context.Context, url string, read func(body io.Reader) error) error {
+func get(ctx context.Context, url string, read func(*http.Response) error) error {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
@@ -203,7 +202,7 @@ func get(ctx context.Context, url string, read func(body io.Reader) error) error
 		return err
 	}
 	defer resp.Body.Close()
-	return read(resp.Body)
+	return read(resp)
 }
 
 func statusOf(ctx context.Context, clientURL string) (*clientv3.StatusResponse, error) {

@@ -164,6 +164,9 @@ func (s *server) prepare(ctx context.Context) ([]string, error) {
 	if len(m.find(members, m.Member).ClientURLs) > 0 { // it has run, so its disk has returned to a time before that
 		return nil, errors.Join(errRolledBack, s.markLost(lostRolledBack))
 	}
+	if created, err := s.createLogIfPeerIsFrozen(ctx, m, members); created || err != nil {
+		return nil, err
+	}
 	return m.initialCluster("existing", members), nil
 }
 

@@ -53,5 +53,5 @@ func TestOracleWithMoreDataThanStoreHolds(t *testing.T) {
 			})
 			return err == nil && found
 		},
-	}, syscall.SIGKILL) // a frozen member keeps etcd 3.4 from adding another one
+	}, syscall.SIGKILL)
 }

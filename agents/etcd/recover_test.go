@@ -231,3 +231,17 @@ func TestMemberWhoseAgentStaysDownIsReplaced(t *testing.T) {
 	c.forget(followers[0])
 	c.checkAll("the member is replaced")
 }
+
+// The agent is suspended too, so it does not restart its server.
+func TestFrozenMemberIsReplaced(t *testing.T) {
+	t.Parallel()
+	c, _, followers := startWithKeys(t)
+	c.startAgent(c.add())
+	before := c.Copies()
+	c.ShortenReplaceAfter()
+	followers[0].Suspend(rig.Agent | rig.Server)
+	c.AwaitReplacement(before)
+	c.forget(followers[0])
+	c.checkAll("the member is replaced")
+	followers[0].Kill()
+}

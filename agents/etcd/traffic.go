@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"context"
 	"io"
+	"net/http"
 	"strconv"
 	"strings"
 	"time"
@@ -29,8 +30,8 @@ func (r *trafficReader) read(ctx context.Context, clientURL string) (_ shard.Tra
 	}
 	r.readAt = time.Now()
 	var m metrics
-	err := get(ctx, clientURL+"/metrics", func(body io.Reader) (err error) {
-		m, err = parseMetrics(body)
+	err := get(ctx, clientURL+"/metrics", func(resp *http.Response) (err error) {
+		m, err = parseMetrics(resp.Body)
 		return err
 	})
 	if err != nil || !m.hasDurations {
