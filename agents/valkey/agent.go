@@ -6,6 +6,7 @@
 //
 //   - The driver, which speaks to one server (driver.go; start here). history.go turns its offsets into positions.
 //   - The choice of the file that a server loads, and of the time from which its writes are durable (journal.go).
+//   - The position of an append-only file after a crash (bookmark.go).
 //   - The module, which keeps clients out of a primary without a lease (module/cairn.c).
 //   - The remedy for a script that does not end (script.go), and the tests whether a server could lead (inspect.go).
 //   - The settings, users and certificates of the servers (settings.go), and their conflicts (conflicts.go).

@@ -52,6 +52,9 @@ type driver struct {
 	follower follower
 	refusals refusalWatch
 	turn     saveTurn
+	layout   journalLayout
+	bookmark bookmark                     // as of the latest observation
+	loaded   *shard.Position              // the result of placeJournal; nil before the first call
 	attempts *tasks.Guarded[syncAttempts] // is passed on to the driver of the next server
 
 	assignment func() (c shard.Copy, leads bool) // may be called only after Lead
@@ -76,6 +79,8 @@ type record struct {
 	// data at an orderly stop. Unlike any other data with an unknown replication ID, it is about as recent as the last
 	// position.
 	FromJournal bool `json:"from_journal,omitempty"`
+	// Bookmark was taken when the server began to lead or follow.
+	Bookmark bookmark `json:"bookmark,omitzero"`
 	// SetAsideAt is the position of the latest snapshot that was set aside.
 	SetAsideAt *shard.Position `json:"set_aside_at,omitempty"`
 	// Continues names the newest backup of a repository that a restore has taken over. While no other backup follows
@@ -204,6 +209,16 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		o.Conditions = o.Conditions.With("journal", shard.Notice,
 			"cannot record the state of the append-only file: "+err.Error()+": check the disk, and the permissions")
 	}
+	d.bookmark = bookmark{}
+	if known {
+		d.bookmark = d.bookmarkOf(ctx, i)
+		o.Bookmark = d.bookmark.encode()
+	} else if o.PositionLost {
+		if d.loaded == nil {
+			d.loaded = new(d.placeJournal())
+		}
+		o.Position = *d.loaded
+	}
 	if o.Primary { // it has missed any change that arrived while it was being promoted, or did not answer
 		if err := d.update(ctx); err != nil {
 			o.Conditions = o.Conditions.With("settings", shard.Notice,
@@ -284,7 +299,12 @@ func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) erro
 		return err
 	}
 	own := branch{ID: after["master_replid"], Epoch: c.Epoch, Start: before.number("master_repl_offset"), After: at}
-	if err := d.learn(at, own); err != nil {
+	first := d.bookmarkOf(ctx, after)
+	err = d.store(func(r *record) {
+		r.History = r.History.extend(at, own)
+		r.Bookmark = first
+	})
+	if err != nil {
 		return err
 	}
 	ancestry := append(d.record.Load().History.ancestry(at), own)
@@ -400,7 +420,7 @@ func (d *driver) promote(ctx context.Context, e shard.Epoch, hasBacklog bool) (i
 		}
 	}
 	err := tasks.Poll(ctx, func() (_ bool, err error) {
-		i, err = d.local.info(ctx, "replication")
+		i, err = d.local.info(ctx, "replication", "persistence")
 		return i.isPrimary() && i.hasBacklog(), err
 	})
 	return i, err

@@ -124,7 +124,8 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 		if err := d.adoptID(ctx, at, leader, theirs); err != nil {
 			return shard.Position{}, err
 		}
-		if err := d.replicate(ctx, want, at, theirs...); err != nil {
+		first := bookmarkFor(d.bookmark, f.seen, at, leader, theirs)
+		if err := d.replicate(ctx, want, at, first, theirs...); err != nil {
 			return shard.Position{}, err
 		}
 	}
@@ -245,7 +246,7 @@ func (d *driver) replicateOnce(ctx context.Context, from source, at shard.Positi
 		return err
 	}
 	f.lockedOut = false
-	return d.replicate(ctx, from, at, foreign)
+	return d.replicate(ctx, from, at, bookmark{}, foreign)
 }
 
 // learn stores further branches. Without them, the position of a server that adopts their ID would be unknown.
@@ -254,10 +255,17 @@ func (d *driver) learn(at shard.Position, more ...branch) error {
 }
 
 // replicate connects the server to a primary with the given branches. The server adopts their ID at once.
-func (d *driver) replicate(ctx context.Context, from source, at shard.Position, theirs ...branch) error {
+// first becomes record.Bookmark.
+func (d *driver) replicate(
+	ctx context.Context, from source, at shard.Position, first bookmark, theirs ...branch,
+) error {
 	ctx, cancel := context.WithTimeout(ctx, updateTimeout)
 	defer cancel()
-	if err := d.learn(at, theirs...); err != nil {
+	err := d.store(func(r *record) {
+		r.History = r.History.extend(at, theirs...)
+		r.Bookmark = first
+	})
+	if err != nil {
 		return err
 	}
 	if err := d.setReplicationUser(ctx, ""); err != nil {
@@ -269,7 +277,7 @@ func (d *driver) replicate(ctx context.Context, from source, at shard.Position, 
 			return err
 		}
 	}
-	_, err := d.local.do(ctx, "CONFIG", "SET",
+	_, err = d.local.do(ctx, "CONFIG", "SET",
 		"primaryuser", from.user, "primaryauth", from.password, "tls-replication", yesOrNo(from.tls))
 	if err != nil {
 		return err

@@ -32,11 +32,16 @@ type history []branch
 
 // positionOf returns the position of a server. It returns false if the history does not explain the server's ID.
 func (h history) positionOf(i info) (shard.Position, bool) {
-	offset := i.offset()
-	b, ok := h.withID(i["master_replid"])
-	if !ok && offset < i.number("second_repl_offset") { // an agent was killed in the middle of a promotion
-		b, ok = h.withID(i["master_replid2"])
+	id := i["master_replid"]
+	if _, ok := h.withID(id); !ok && i.offset() < i.number("second_repl_offset") {
+		id = i["master_replid2"] // an agent was killed in the middle of a promotion
 	}
+	return h.positionAt(id, i.offset())
+}
+
+// positionAt returns the position of an offset in the stream with an ID.
+func (h history) positionAt(id string, offset uint64) (shard.Position, bool) {
+	b, ok := h.withID(id)
 	for ok && offset < b.Start {
 		b, ok = h.parentOf(b)
 	}

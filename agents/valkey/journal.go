@@ -81,6 +81,9 @@ func (d *driver) chooseFile(orderly bool) (loadsJournal bool, _ error) {
 		if !loadsJournal && d.wantsJournal() {
 			r.ObsoleteBase = base
 		}
+		if !loadsJournal { // the snapshot may be older
+			r.Bookmark = bookmark{}
+		}
 	})
 }
 

@@ -3,11 +3,16 @@
 package valkey_test
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/gomodule/redigo/redis"
 
 	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/shard/supervisor/health"
@@ -125,6 +130,101 @@ func TestCrashAfterFullCopyKeepsCopiedData(t *testing.T) {
 		return nil
 	})
 	replica.wantKeys(slowKeys + 1)
+}
+
+// All machines crash, and the primary's does not return. One replica has every write, but the other one has stored a
+// later position.
+//
+//test:ci
+func TestElectionAfterCrashPrefersFileWithMostWrites(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct{ isNew, losesEnd bool }{
+		"writes after the stored position": {},
+		"first second of a copy":           {isNew: true},
+		"power failure":                    {losesEnd: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newCluster(t, 3)
+			for _, m := range c.machines {
+				m.config["parameters"] = map[string]string{"appendonly": "yes", "appendfsync": "always"}
+			}
+			c.start()
+			c.create()
+			primary := c.settle(0)
+			better, worse := c.others(primary)[0], c.others(primary)[1]
+			conn := c.connectAs(primary, "default", password)
+			var confirmed []int
+			write := func(replicas int) {
+				for range 20 {
+					_, err := conn.Do("SADD", writerKey, len(confirmed))
+					c.Must(err)
+					c.Acknowledged(rowsOf("SADD", writerKey, len(confirmed))...)
+					confirmed = append(confirmed, len(confirmed))
+				}
+				if got, err := redis.Int(conn.Do("WAIT", replicas, 4000)); got < replicas {
+					t.Fatalf("WAIT: got %d, %v, want %d", got, err, replicas)
+				}
+			}
+			write(2)
+			better.awaitStoredPosition(primary)
+			better.Suspend(rig.Agent) // its server continues to replicate
+			write(2)
+			worse.awaitStoredPosition(primary)
+			if !test.losesEnd {
+				worse.Suspend(rig.Server)
+				write(1)
+			}
+			for _, m := range []*machine{worse, better, primary} {
+				m.Kill()
+			}
+			if test.isNew {
+				better.forgetStoredPosition()
+			} else if test.losesEnd {
+				worse.cutAppendOnlyFile(200)
+			}
+			better.start()
+			worse.start()
+			c.wantNumbers(confirmed)
+		})
+	}
+}
+
+// awaitStoredPosition waits until the machine's agent has stored the present offset of a primary.
+func (m *machine) awaitStoredPosition(primary *machine) {
+	m.cluster.Helper()
+	var want uint64
+	_, err := fmt.Sscan(primary.info("master_repl_offset"), &want)
+	m.cluster.Must(err)
+	m.cluster.Await("the stored position", func() error {
+		var state struct{ Reached struct{ Offset uint64 } }
+		err := json.Unmarshal([]byte(m.Read("valkey/0/state.json")), &state)
+		if got := state.Reached.Offset; got < want {
+			return errors.Join(err, fmt.Errorf("got the offset %d, want %d", got, want))
+		}
+		return nil
+	})
+}
+
+// forgetStoredPosition makes the files of a stopped agent look as they do before it first stores a position.
+func (m *machine) forgetStoredPosition() {
+	var state map[string]json.RawMessage
+	m.cluster.Must(json.Unmarshal([]byte(m.Read("valkey/0/state.json")), &state))
+	for _, key := range []string{"reached", "heard", "bookmark"} {
+		delete(state, key)
+	}
+	text, err := json.Marshal(state)
+	m.cluster.Must(err)
+	m.Write("valkey/0/state.json", string(text))
+	m.Write("valkey/0/data/.cairn-position", "0 0\n")
+}
+
+// cutAppendOnlyFile removes the last bytes of the file, as a power failure does if they were not synced.
+func (m *machine) cutAppendOnlyFile(bytes int64) {
+	m.MayLoseCopy()
+	names, _ := filepath.Glob(m.Path("valkey/0/data/appendonlydir/*.incr.aof")) // the pattern is valid
+	file, err := os.Stat(names[len(names)-1])
+	m.cluster.Must(err)
+	m.cluster.Must(os.Truncate(names[len(names)-1], file.Size()-bytes))
 }
 
 func (m *machine) wantKeys(count int) {

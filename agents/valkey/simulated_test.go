@@ -57,6 +57,7 @@ func newSimulated(t *testing.T, parameters map[string]string) *simulated {
 	s.server.Report = func(kind, _ string, p supervisor.Progress) {
 		s.do(func() { s.reported = append(s.reported, fmt.Sprint(kind, " ", p.Done)) })
 	}
+	s.server.LastPosition = func() (shard.Position, string) { return shard.Position{}, "" }
 	s.configure(parameters, Document{})
 	s.replaceDriver()
 	return s

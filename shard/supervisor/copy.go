@@ -150,6 +150,10 @@ func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 		Log:      m.log,
 		SetAside: m.setRecordsAside,
 		Report:   m.reportWork,
+		LastPosition: func() (shard.Position, string) {
+			l := m.view.Load().ledger
+			return l.Reached, l.Bookmark
+		},
 	}
 	m.data = dataDirOf(cfg, m.server)
 	m.view.Update(func(v *view) { v.ledger = *store.Load() })

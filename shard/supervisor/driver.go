@@ -119,9 +119,12 @@ type Observation struct {
 	// Progress is that of the clone, or else that of the work which will end Fault. Without it, Cairn may replace a
 	// copy whose work takes longer than the policy replace_after.
 	Progress Progress
-	// PositionLost reports that the server has loaded a recent file that records no position. The kit then uses the
-	// last position that it has stored, and takes the copy for rolled back.
+	// PositionLost reports that the server has loaded a recent file that records no position. The kit then takes
+	// the copy for rolled back. It uses the last position that it has stored, unless Position has a better estimate.
 	PositionLost bool
+	// Bookmark names the place in the server's files that belongs to Position, in any form. The kit stores both
+	// together, so that the driver can make that estimate after a crash (see Server.LastPosition).
+	Bookmark string
 	// NeedsRestart reports that only a restart can put the server's settings in force. The kit restarts a follower when
 	// it has caught up, unless shard.Config.DeferRestarts is set. It never restarts a leader.
 	NeedsRestart bool
@@ -186,6 +189,9 @@ type Server struct {
 	// Report publishes the progress of long work for which Lead or Follow waits, until that call returns. kind and text
 	// are as in shard.Condition. Without it, Cairn takes the wait for a stall.
 	Report func(kind, text string, p Progress)
+	// LastPosition returns the last position that the kit knows, and its Observation.Bookmark. The bookmark is empty if
+	// the data directory has been replaced since.
+	LastPosition func() (_ shard.Position, bookmark string)
 }
 
 // Options describes the storage that OpenStorage returns.

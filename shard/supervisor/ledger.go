@@ -27,6 +27,8 @@ type ledger struct {
 
 	// Reached is the position that the server had when it was last observed.
 	Reached shard.Position `json:"reached"`
+	// Bookmark is the Observation.Bookmark of Reached.
+	Bookmark string `json:"bookmark,omitempty"`
 	// Heard is the highest position that this copy or its leader is known to have had.
 	// Invariant: Heard >= Reached.
 	Heard shard.Position `json:"heard"`
@@ -111,6 +113,7 @@ func (l *ledger) endSwitch(hasData bool) {
 // findOtherData records that the data directory was swapped or rolled back, so that the ledger says nothing about it.
 func (l *ledger) findOtherData() {
 	l.OtherData = true
+	l.Bookmark = ""
 	l.Orderly = false
 	l.Unverified = true
 }
@@ -118,6 +121,7 @@ func (l *ledger) findOtherData() {
 // findOlderData records that the data directory has returned to a snapshot that was taken at a position.
 func (l *ledger) findOlderData(at shard.Position) {
 	l.Reached = at
+	l.Bookmark = ""
 	l.RolledBack = true
 	l.Orderly = false
 	l.Unverified = true
@@ -132,14 +136,18 @@ func (l *ledger) start(volatile bool) {
 
 // observe records the position of the server. If that has fallen, then the data was deleted, or replaced by older data.
 func (l *ledger) observe(o Observation) {
+	l.Bookmark = o.Bookmark
 	if o.PositionLost {
 		l.RolledBack = true
+		if o.Position != (shard.Position{}) {
+			l.Reached = o.Position
+		}
 		if l.OtherData { // with the last position, the driver would take its records for those of the leader
 			l.Reached = shard.Position{}
 		} else if l.Ahead { // otherwise a follower with the previous epoch's data could win a tie against this copy
 			l.Reached.Epoch = l.Led
-			l.hear(l.Reached)
 		}
+		l.hear(l.Reached)
 		return
 	}
 	l.RolledBack = l.RolledBack || o.Position.Compare(l.Reached) < 0

@@ -27,6 +27,8 @@ func TestLedgerKnowsWhenDataWasRolledBack(t *testing.T) {
 		{"older files after an orderly stop", true, true, at(60), true, 60},
 		{"deleted files", false, true, Observation{}, true, 0},
 		{"file without a position", true, false, Observation{PositionLost: true}, true, 100},
+		{"file with later writes", true, false, Observation{PositionLost: true, Position: at(120).Position}, true, 120},
+		{"file without its end", true, false, Observation{PositionLost: true, Position: at(60).Position}, true, 60},
 	} {
 		var l ledger
 		l.follow(shard.Copy{Epoch: 3}, c.volatile)
@@ -147,8 +149,27 @@ func TestFollowerCatchesUpUnderLoad(t *testing.T) {
 func TestOtherDataDoesNotGetTheLastPosition(t *testing.T) {
 	l := ledger{Exists: true, Orderly: true, Reached: shard.Position{Epoch: 4, Offset: 100}}
 	l.findOtherData()
-	l.observe(Observation{PositionLost: true})
+	l.observe(Observation{PositionLost: true, Position: shard.Position{Epoch: 4, Offset: 90}})
 	if l.hasRecords() || l.Orderly || !l.Unverified {
 		t.Errorf("got %+v, want an unverified copy without a position", l)
+	}
+}
+
+func TestBookmarkLastsOnlyAsLongAsItsPosition(t *testing.T) {
+	for name, c := range map[string]struct {
+		event func(*ledger)
+		want  string
+	}{
+		"crash":      {func(l *ledger) { l.start(true /* volatile */) }, "here"},
+		"estimate":   {func(l *ledger) { l.observe(Observation{PositionLost: true}) }, ""},
+		"other data": {(*ledger).findOtherData, ""},
+		"older data": {func(l *ledger) { l.findOlderData(shard.Position{Epoch: 4, Offset: 50}) }, ""},
+	} {
+		l := ledger{Exists: true}
+		l.observe(Observation{Position: shard.Position{Epoch: 4, Offset: 100}, Bookmark: "here"})
+		c.event(&l)
+		if l.Bookmark != c.want {
+			t.Errorf("%s: got %q, want %q", name, l.Bookmark, c.want)
+		}
 	}
 }
