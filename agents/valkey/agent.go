@@ -14,7 +14,8 @@
 //   - The disconnection of waiting workers before a switchover (drain.go).
 //   - The cluster protocol, with which the shards hold one dataset (slots.go, module/slots.c). topology.go renders the
 //     map, slotmap.go passes it to the servers, and seed.go to new clients. memory.go divides the machine's memory,
-//     saves.go staggers the forks, and voters.go limits the replicas that WAIT counts.
+//     growth.go keeps the replicas within it, saves.go staggers the forks, and voters.go limits the replicas that WAIT
+//     counts.
 //   - Backups with rclone, their restore, and the drill (backup.go).
 package valkey
 

@@ -9,8 +9,10 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/gomodule/redigo/redis"
 	goredis "github.com/redis/go-redis/v9"
@@ -139,6 +141,71 @@ func TestClusterSharesMemoryOfMachine(t *testing.T) {
 	c.Await("room in the other shard", func() error {
 		return client.Set(t.Context(), valkey.KeyOf("cold", 0, shards), strings.Repeat(value, 200), 0).Err()
 	})
+}
+
+// One machine has much less memory than the others, and has one primary and one replica.
+//
+//test:ci
+func TestClusterReplicaDoesNotOutgrowItsMachine(t *testing.T) {
+	const shards, smallMiB = 2, 100
+	c := newCluster(t, 3)
+	small, large := c.machines[0], c.machines[1]
+	small.config["memory"] = fmt.Sprint(smallMiB, "mb")
+	c.start()
+	c.AwaitNodes()
+	c.Cairn("policy", "set", "balance=off")
+	c.createSharded(shards)
+	for id, to := range []*machine{large, small} {
+		if c.settle(id) != to {
+			c.Await("the switchover", func() error {
+				_, err := c.Try("shard", "transfer", fmt.Sprint("valkey/", id), "--to", to.Name)
+				return err
+			})
+		}
+		c.settle(id)
+	}
+	client, value := c.clusterClient(large), strings.Repeat("x", 1<<20)
+	keyOf := func(n int) string { return valkey.KeyOf(fmt.Sprint(n), 0, shards) }
+	kept := valkey.KeyOf("kept", 1, shards)
+	c.Await("the first write", func() error { return client.Set(t.Context(), kept, "yes", 0).Err() })
+
+	// The writer is slow enough for the agent to follow it, as any writer is on a machine of the usual size.
+	pace := time.NewTicker(150 * time.Millisecond)
+	defer pace.Stop()
+	const written = smallMiB * 5 / 4
+	for n := range written {
+		if n > smallMiB/2 {
+			<-pace.C
+		}
+		c.Must(client.Set(t.Context(), keyOf(n), value[:900<<10], 0).Err())
+	}
+	wantBounded := func() {
+		t.Helper()
+		if used, err := strconv.Atoi(small.info("used_memory")); err != nil || used > smallMiB<<20 {
+			t.Fatalf("the replica uses %d MiB (%v), but its machine has %d", used>>20, err, smallMiB)
+		}
+	}
+	wantBounded()
+	c.AwaitOutput("status", "valkey/0", "has stopped following its primary", "raise memory")
+	if got, err := client.Get(t.Context(), kept).Result(); got != "yes" {
+		t.Errorf("the primary of the small machine: got %q, %v", got, err)
+	}
+
+	// An empty server must not ask for a full copy either.
+	small.shutDown()
+	c.Must(os.Remove(small.Path("valkey/0/data/dump.rdb")))
+	small.MayLoseCopy()
+	small.start()
+	c.Await("the restarted replica to stay away", func() error {
+		return rig.Contains(fmt.Sprint(small.report(0).Warnings), "has stopped following its primary")
+	})
+	wantBounded()
+
+	for n := range written - 10 {
+		c.Must(client.Del(t.Context(), keyOf(n)).Err())
+	}
+	c.settle(0)
+	small.wantKeys(10)
 }
 
 func TestClusterRefusesFirstSnapshotWithForeignKeys(t *testing.T) {

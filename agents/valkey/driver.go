@@ -276,6 +276,8 @@ func (d *driver) Detach(ctx context.Context) error {
 func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) error {
 	d.follower.close()
 	d.follower.loginRefused = false
+	d.follower.growth = growthGuard{}
+	d.machine.budget.release(d.server.Shard)
 	d.follower.leaderSeen.Update(func(seen *info) { *seen = nil })
 	d.setMembers(c.Members)
 	if err := d.checkCredentials(); err != nil {

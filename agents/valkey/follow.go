@@ -27,6 +27,7 @@ type follower struct {
 	seen     info        // the server's latest state
 	saving   tasks.Pacer
 	wait     syncWait
+	growth   growthGuard
 
 	repository string // the latest announcement.Repository that was stored
 
@@ -100,6 +101,9 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 	want.tls, err = f.expectsTLS(asking, d.machine.settings.Load().TLS)
 	if err != nil {
 		return shard.Position{}, fmt.Errorf("ask %s: %w", address, err)
+	}
+	if err := d.stopIfMemoryIsShort(ctx); err != nil {
+		return shard.Position{}, err
 	}
 	if isPaused, err := d.pauseAfterFailures(ctx, want); isPaused {
 		position, _ := d.record.Load().History.positionOf(leader)
@@ -354,6 +358,7 @@ func (f *follower) observe(i info, unplaced bool, o *supervisor.Observation) {
 		f.source = source{}
 	}
 	f.wait.describe(o)
+	o.Conditions = append(o.Conditions, f.growth.conditions()...)
 	if f.unreadable != nil {
 		o.Conditions = append(o.Conditions, shard.Condition{
 			Kind:   "format",

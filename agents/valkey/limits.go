@@ -101,6 +101,9 @@ const (
 	// than minLimitTolerance, which covers the changing buffers of an idle server.
 	limitToleranceDivisor = 8
 	minLimitTolerance     = 1 << 20
+	// A replica and its primary count as equally large if they differ by less than 1/sizeMarginDivisor. Their buffers
+	// and hash tables differ.
+	sizeMarginDivisor = 10
 )
 
 // Limits of backups, restores and drills.

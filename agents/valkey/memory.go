@@ -35,12 +35,17 @@ const addMemory = "add a machine, delete keys, or raise memory in the agent's fi
 // by what clients write between two observations, which comes out of the room for the forks.
 type memoryBudget struct {
 	used tasks.Guarded[map[shard.ID]uint64] // info.countedMemory of each server
+	// awaited has the size of the primary of each replica that is still connecting. Lock it before used.
+	awaited tasks.Guarded[map[shard.ID]int64]
 }
+
+// budgetOf returns the part of a machine's memory that data may take. The rest is for the forks.
+func budgetOf(capacity int64) int64 { return capacity / (forkDivisor + 1) * forkDivisor }
 
 // available returns the memory that a server may use beside the others, in bytes. capacity is that of the machine's
 // pool. The result is negative if the others exceed the budget.
 func (b *memoryBudget) available(id shard.ID, capacity int64) int64 {
-	bytes := capacity / (forkDivisor + 1) * forkDivisor
+	bytes := budgetOf(capacity)
 	b.used.Update(func(all *map[shard.ID]uint64) {
 		for other, used := range *all {
 			if other != id {
@@ -69,8 +74,33 @@ func (b *memoryBudget) limit(id shard.ID, used, present uint64, capacity int64) 
 	return uint64(wanted)
 }
 
+// reserve calls decide with the memory that the other servers use or await, and records the size that the server
+// awaits. The replicas decide one at a time, so that two of them cannot count on the same room.
+func (b *memoryBudget) reserve(id shard.ID, decide func(others int64) (awaitedBytes int64)) {
+	b.awaited.Update(func(awaited *map[shard.ID]int64) {
+		var others int64
+		b.used.Update(func(all *map[shard.ID]uint64) {
+			for other, used := range *all {
+				if other != id {
+					others += max(int64(used), (*awaited)[other])
+				}
+			}
+		})
+		if *awaited == nil {
+			*awaited = map[shard.ID]int64{}
+		}
+		(*awaited)[id] = decide(others)
+	})
+}
+
+// release ends the reservation of a server.
+func (b *memoryBudget) release(id shard.ID) {
+	b.awaited.Update(func(all *map[shard.ID]int64) { delete(*all, id) })
+}
+
 // forget is called when a copy is dropped.
 func (b *memoryBudget) forget(id shard.ID) {
+	b.release(id)
 	b.used.Update(func(all *map[shard.ID]uint64) { delete(*all, id) })
 }
 
