@@ -19,6 +19,14 @@ const (
 	// maxReplayRuns limits the starts of a server that replays the archive. It may need one each to meet a new
 	// tablespace, to find the end of the archive, to stop there, and to record its position.
 	maxReplayRuns = 4
+	// A sentry acts if free < min(sentryBytes, size/sentryDivisor). That is half of disk.Reserve, so a running agent
+	// acts first.
+	sentryBytes   = 512 << 20
+	sentryDivisor = 20
+	// A sentry pauses for one millisecond per reserveBytesPerMillisecond of disk.Reserve, and at most for
+	// maxSentryPause. At 5 GB/s, a program writes a quarter of the reserve in that time.
+	reserveBytesPerMillisecond = 20_000_000
+	maxSentryPause             = 50 * time.Millisecond
 	// upgradeReplayIdle is how long an upgrade waits for a standby whose replay stands still. Writes may be waiting
 	// too.
 	upgradeReplayIdle = 10 * time.Second

@@ -182,7 +182,8 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 	r.local.Log().Info("restoring a backup",
 		"backup", r.plan.Backup, "target", r.target.String(), "path", r.staged.Data)
 	err = r.watch(ctx, func(ctx context.Context) error {
-		return r.origin(r.local.Server()).Restore(ctx, r.plan.Backup, r.staged.Data, dirs, nil /* runner */)
+		runner := r.toolRunner(slices.Collect(maps.Values(dirs)))
+		return r.origin(r.local.Server()).Restore(ctx, r.plan.Backup, r.staged.Data, dirs, runner)
 	})
 	if err != nil {
 		return err

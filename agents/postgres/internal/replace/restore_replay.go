@@ -212,7 +212,15 @@ func (r *restore) runToTarget(ctx context.Context, stop map[string]string) (log 
 		"recovery_target_action":   "shutdown",
 		"recovery_target_timeline": fmt.Sprint(r.plan.Timeline),
 	}
-	err = r.runStaged(ctx, p, func() error {
+	// After SIGQUIT, the postmaster ends the replay even within a record, which can copy a whole database.
+	sentry, err := newSentry(r.staged.Data, nil /* dirs */, "QUIT")
+	if err != nil {
+		return "", false, err
+	}
+	defer sentry.dismiss()
+	watched := r.staged
+	watched.Wrap = sentry.wrap
+	err = r.runStaged(ctx, watched, p, func() error {
 		return tasks.Poll(ctx, func() (bool, error) { return !r.staged.Running(), nil })
 	})
 	if err != nil && !errors.Is(err, server.ErrNotRunning) { // the log has the reason of an early exit
@@ -240,7 +248,7 @@ func (r *restore) spaceGuard(dir, segmentBytes string) (string, error) {
 
 // runStaged starts the staged server with an empty log, calls f, and kills what is left of the server. The server has
 // the settings that it will have after the switch, except for stagedParameters and extra.
-func (r *restore) runStaged(ctx context.Context, extra map[string]string, f func() error) error {
+func (r *restore) runStaged(ctx context.Context, staged server.Server, extra map[string]string, f func() error) error {
 	p := r.local.Parameters(local.Role{}, durable.State{})
 	maps.Copy(p, stagedParameters)
 	maps.Copy(p, extra)
@@ -263,7 +271,7 @@ func (r *restore) runStaged(ctx context.Context, extra map[string]string, f func
 	if err != nil {
 		return err
 	}
-	if err = r.staged.Start(ctx, options); err == nil {
+	if err = staged.Start(ctx, options); err == nil {
 		err = f()
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), server.StopTimeout)
@@ -300,7 +308,7 @@ func (r *restore) runAsStandby(ctx context.Context, f func() error) error {
 	for _, limit := range conf.StandbyLimits {
 		limits[limit.Name] = control[limit.Control]
 	}
-	return r.runStaged(ctx, limits, func() error {
+	return r.runStaged(ctx, r.staged, limits, func() error {
 		err := tasks.Poll(ctx, func() (bool, error) {
 			if !r.staged.Running() {
 				return false, fmt.Errorf("start the restored data: %w", r.staged.ExitError(server.StartFailure))

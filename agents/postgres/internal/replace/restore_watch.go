@@ -3,8 +3,10 @@ package replace
 import (
 	"context"
 	"fmt"
+	"os/exec"
 	"sync"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/backup"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
@@ -18,8 +20,9 @@ func (r *restore) watch(ctx context.Context, f func(context.Context) error) erro
 	defer cancel()
 	var watchers sync.WaitGroup
 	var fullDir string
+	measure := func() []disk.Space { return disk.Measure(r.stagedDirs(), r.reserve) }
 	watchers.Go(func() {
-		fullDir = disk.Guard(ctx, func() []disk.Space { return disk.Measure(r.stagedDirs(), r.reserve) })
+		fullDir = disk.Guard(ctx, measure)
 		cancel()
 	})
 	watchers.Go(func() { // a report measures all files, which takes too long for the guard to wait
@@ -31,10 +34,26 @@ func (r *restore) watch(ctx context.Context, f func(context.Context) error) erro
 	err := f(ctx)
 	cancel()
 	watchers.Wait()
+	if err != nil && fullDir == "" { // a sentry may have ended f while the agent was paused
+		fullDir = disk.Guard(ctx, measure) // ctx has ended, so it looks only once
+	}
 	if fullDir != "" {
 		return noRoomError(fullDir)
 	}
 	return err
+}
+
+// toolRunner returns a runner for the tool that restores a backup, with the given directories for tablespaces.
+func (r *restore) toolRunner(tablespaces []string) backup.Runner {
+	return func(cmd *exec.Cmd) error {
+		s, err := newSentry(r.staged.Data, tablespaces, "KILL")
+		if err != nil {
+			return err
+		}
+		defer s.dismiss()
+		s.wrap(cmd)
+		return cmd.Run()
+	}
 }
 
 func noRoomError(dir string) error {

@@ -33,6 +33,8 @@ type Server struct {
 	LogFile   string // file for the output of the processes
 	// Runner runs the tools, for example at a limited rate. nil stands for exec.Cmd.Run.
 	Runner func(*exec.Cmd) error
+	// Wrap is optional. It changes the command of the postmaster, which must keep the pid of that command.
+	Wrap func(*exec.Cmd)
 }
 
 // ErrNotRunning means that the data directory has no postmaster.
@@ -180,6 +182,9 @@ func (s Server) Start(ctx context.Context, options []string) error {
 	cmd.Stdout = log
 	cmd.Stderr = log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	if s.Wrap != nil {
+		s.Wrap(cmd)
+	}
 	if err := cmd.Start(); err != nil {
 		return err
 	}
