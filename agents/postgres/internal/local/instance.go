@@ -66,7 +66,8 @@ type Instance struct {
 	role    *Role             // nil until configure is first called
 	written map[string]string // parameters in postgresql.auto.conf; nil: unknown
 
-	writtenRules string // the agent's block of pg_hba.conf; guarded by files
+	writtenRules string      // the agent's block of pg_hba.conf; guarded by files
+	replacedHBA  replacedHBA // guarded by files
 }
 
 // ErrPaused is returned instead of starting, stopping or rebuilding the server of a paused shard.

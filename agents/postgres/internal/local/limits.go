@@ -4,6 +4,9 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// replacedHBAWait limits how long the agent follows a pg_hba.conf that it has replaced. The kernel does not report
+	// the last writer's end for a file of another user, or on NFS.
+	replacedHBAWait = 10 * time.Minute
 	// sessionsExitTimeout and fencedStopTimeout limit the shutdown of a primary that has lost its role.
 	sessionsExitTimeout = 500 * time.Millisecond
 	fencedStopTimeout   = 5 * time.Second

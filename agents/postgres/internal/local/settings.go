@@ -175,16 +175,19 @@ func (in *Instance) writeHBA(path string) (changed bool, err error) {
 		in.WarnOfEvent(TopicRules, "reverted a change of pg_hba.conf in the agent's block: "+
 			"add the rule to pg_hba in the declaration, or to pg_hba in the agent's file, whose rules come last")
 	}
+	in.replacedHBA.read()
 	isAbsent := false
 	withRules := func(old string) string {
 		isAbsent = strings.TrimSpace(old) == "" && in.server.Running()
 		if isAbsent {
 			return old
 		}
-		return rules + hbaBlock.ReplaceAllString(old, "")
+		return rules + in.replacedHBA.complete(operatorRules(old))
 	}
 	if withRules(string(old)) != string(old) {
-		changed, err = conf.EditFile(path, true /* urgent */, withRules)
+		changed, err = in.replaceHBA(path, withRules)
+	} else if !isAbsent {
+		in.replacedHBA.onCompleted()
 	}
 	if isAbsent {
 		in.warnings.Setf(TopicRulesAbsent, "%s is empty or missing, so the server keeps its former rules only until "+
@@ -196,6 +199,25 @@ func (in *Instance) writeHBA(path string) (changed bool, err error) {
 		in.writtenRules = rules
 	}
 	return changed, err
+}
+
+// replaceHBA edits pg_hba.conf, and follows the former file if another program may still write it. in.files is held.
+func (in *Instance) replaceHBA(path string, edit func(old string) string) (changed bool, err error) {
+	var former *os.File
+	var content string
+	changed, err = conf.EditFile(path, true /* urgent */, func(old string) string {
+		_ = former.Close()        // from an earlier attempt, or nil
+		former, _ = os.Open(path) // nil if the file is missing
+		content = old
+		return edit(old)
+	})
+	if !changed {
+		_ = former.Close()
+		return false, err
+	}
+	in.replacedHBA.onCompleted()
+	in.replacedHBA.follow(former, content)
+	return true, err
 }
 
 // writeParameters updates conf.AutoFile and conf.PrivateFile. in.files is held.

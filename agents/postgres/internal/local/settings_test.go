@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -42,6 +43,34 @@ func TestUpkeepKeepsConcurrentEditsOfHBA(t *testing.T) {
 		if replaced, err := in.writeHBA(""); replaced || err != nil {
 			t.Fatalf("got replaced = %t and error %v, want the operator's file left alone", replaced, err)
 		}
+	}
+}
+
+func TestUpkeepKeepsHBAThatIsWrittenInSteps(t *testing.T) {
+	in := testInstance(t, durable.State{})
+	path := in.server.Path("pg_hba.conf")
+	editor, err := os.Create(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer editor.Close()
+	want := in.machine.HBARules(in.machine.Settings.Load())
+	for _, part := range []string{"local all a peer\nlocal al", "l b peer\n", "", "local all c peer\n"} {
+		_, writeErr := editor.WriteString(part)
+		_, upkeepErr := in.writeHBA("")
+		got, readErr := os.ReadFile(path)
+		want += part
+		if err := errors.Join(writeErr, upkeepErr, readErr); err != nil || string(got) != want {
+			t.Fatalf("got %q and the error %v, want %q", got, err, want)
+		}
+	}
+	closeErr := editor.Close()
+	changed, err := in.writeHBA("")
+	if err := errors.Join(closeErr, err); err != nil || changed {
+		t.Errorf("after the last step: got changed = %t and the error %v, want no change", changed, err)
+	}
+	if in.replacedHBA.file != nil && runtime.GOOS == "linux" {
+		t.Error("the agent keeps the former file open, although its writer has finished")
 	}
 }
 
