@@ -64,3 +64,32 @@ func TestDemoRunsWhatItPrints(t *testing.T) {
 		})
 	}
 }
+
+// The agents are slow: each listens only after the demo has tried to stop it.
+func TestDemoStopsAgentsThatAreStarting(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 0)
+	c.Must(os.Chmod(c.Dir, os.ModeSticky|0o777))
+	cairn := filepath.Join(c.Dir, "cairn") // it looks for the agent in its own directory
+	c.Must(exec.Command("cp", filepath.Join(tools, "cairn"), cairn).Run())
+	c.Must(os.WriteFile(cairn+"-postgres", []byte(`#!/bin/sh
+		agent=`+tools+`/cairn-postgres mark=`+c.Dir+`/$(basename "$2")
+		case $1 in
+		run) touch $mark.started; until [ -e $mark.asked ]; do sleep 0.05; done;;
+		stop) trap "touch $mark.asked" EXIT; $agent "$@"; exit;;
+		esac
+		exec $agent "$@"`), 0o755))
+	demo := exec.Command(cairn, "demo", "postgres")
+	demo.Env = append(os.Environ(), "TMPDIR="+c.Dir, "PATH="+*binDir+":"+os.Getenv("PATH"))
+	demo.Stdout, demo.Stderr = t.Output(), t.Output()
+	c.Must(demo.Start())
+	c.Await("the start of an agent", func() error {
+		_, err := os.Stat(filepath.Join(c.Dir, "demo1.yaml.started"))
+		return err
+	})
+	c.Must(demo.Process.Signal(syscall.SIGINT))
+	c.Must(demo.Wait())
+	if left, err := rig.Output(exec.Command("pgrep", "-af", c.Dir+"/cairn-demo")); err == nil {
+		t.Errorf("processes have outlived the demo:\n%s", left)
+	}
+}

@@ -77,6 +77,10 @@ func runAgent(ctx context.Context, out io.Writer, name string, shards int) error
 	if err := m.writeAgentFiles(ctx, out); err != nil {
 		return errors.Join(fmt.Errorf("demo: %w", err), os.RemoveAll(m.dir))
 	}
+	ended, err := m.trackDescendants()
+	if err != nil {
+		return errors.Join(fmt.Errorf("demo: %w", err), os.RemoveAll(m.dir))
+	}
 	err = m.runProcesses(ctx, func(ctx context.Context) error {
 		if err := m.setUp(ctx, out); err != nil {
 			return err
@@ -84,7 +88,7 @@ func runAgent(ctx context.Context, out io.Writer, name string, shards int) error
 		<-ctx.Done()
 		return nil
 	})
-	if stopErr := m.stopAgents(context.WithoutCancel(ctx)); stopErr != nil {
+	if stopErr := m.stopAgents(context.WithoutCancel(ctx), ended); stopErr != nil {
 		return errors.Join(err, fmt.Errorf("demo: %s stays, because servers may still use it: %w", m.dir, stopErr))
 	}
 	return errors.Join(err, m.remove(out))
@@ -316,8 +320,42 @@ func (m *managed) printInstructions(out io.Writer, v profile.Values) error {
 	return err
 }
 
-// stopAgents stops the agents and their servers, which outlive their nodes.
-func (m *managed) stopAgents(ctx context.Context) error {
+// trackDescendants lets the nodes and all that they start inherit a pipe. The channel is closed when all of them have
+// exited, but not before stopAgents is called.
+func (m *managed) trackDescendants() (<-chan struct{}, error) {
+	r, w, err := os.Pipe()
+	if err != nil {
+		return nil, err
+	}
+	m.inherited = []*os.File{w}
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		defer r.Close()
+		_, _ = io.Copy(io.Discard, r) // nothing is written, and only the end matters
+	}()
+	return ended, nil
+}
+
+// stopAgents stops the agents and their servers, which outlive their nodes. An agent that is starting cannot be asked
+// to stop yet, so stopAgents asks again until ended is closed.
+func (m *managed) stopAgents(ctx context.Context, ended <-chan struct{}) error {
+	_ = m.inherited[0].Close() // nothing was written
+	err := m.stopListeningAgents(ctx)
+	limit := time.After(agentStartTimeout)
+	for {
+		select {
+		case <-ended:
+			return nil
+		case <-limit:
+			return cmp.Or(err, errors.New("an agent or a server has not exited: find it with pgrep -af "+m.dir))
+		case <-time.After(observeInterval):
+			err = m.stopListeningAgents(ctx)
+		}
+	}
+}
+
+func (m *managed) stopListeningAgents(ctx context.Context) error {
 	var errs []error
 	for _, node := range m.processes {
 		_, err := installed.Run(ctx, m.agent.Path, nil /* input */, "stop", agentFile(node))

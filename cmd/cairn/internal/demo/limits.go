@@ -13,6 +13,8 @@ const (
 	restartDelay = 10 * time.Second
 	// startTimeout limits the creation of the cluster and its shards, which takes seconds on an idle machine.
 	startTimeout = 2 * time.Minute
+	// agentStartTimeout is how long the end of a demo waits for an agent that is still starting, on a busy machine.
+	agentStartTimeout = 20 * time.Second
 	// failoverTimeout is how long a command waits for new leaders. It is longer than restartDelay, after which a
 	// majority may have returned, and shorter than the limit of the whole command.
 	failoverTimeout = 25 * time.Second

@@ -25,6 +25,7 @@ type database struct {
 	args         func(*process) []string // of program
 	token        string                  // makes the cluster secure, unless it is empty
 	network      *network                // nil if the processes reach each other directly
+	inherited    []*os.File              // stay open in the processes, and in all that they start
 
 	keep func(*process) // runs a process in the background until the demo ends; runProcesses sets it
 
@@ -156,7 +157,7 @@ func (d *database) run(ctx context.Context, p *process) error {
 	}
 	c := exec.CommandContext(ctx, d.program, d.args(p)...)
 	c.Env = append(os.Environ(), cli.TokenEnv+"="+d.token)
-	c.Stdout, c.Stderr = log, log
+	c.Stdout, c.Stderr, c.ExtraFiles = log, log, d.inherited
 	c.SysProcAttr = platform.DependentChild() // Ctrl-C reaches only this process, which then kills the others
 	if err := d.start(c, p); err != nil {
 		return err
