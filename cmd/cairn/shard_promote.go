@@ -60,13 +60,15 @@ func (p printer) promotion(name string, best *clusterpb.CopyStatus, dryRun bool)
 	if best == nil {
 		return p.Value(view, "%s is already promoted\n", name)
 	}
-	view["position"], view["lossless"] = positionString(best.Position), best.UpstreamShutDown
+	view["position"], view["shutdown_seen"] = positionString(best.Position), best.UpstreamShutDown
+	view["lossless"] = false // the former primary may have run again where no copy could reach it
 	verb, loss := "promoted", "any later write of the former primary is lost"
 	if dryRun {
 		verb = "would promote"
 	}
 	if best.UpstreamShutDown {
-		loss = "it has all writes up to the shutdown of the former primary"
+		loss = "it has all writes up to a shutdown of the former primary\n" +
+			"warning: Cairn cannot tell whether that primary has run again since. If it has, its later writes are lost."
 	}
 	return p.Value(view, "%s %s at position %s: %s\n", verb, name, view["position"], loss)
 }
