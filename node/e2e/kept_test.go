@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"regexp"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 )
@@ -35,7 +36,8 @@ func TestRecoveryNamesKeptDataOfFormerMember(t *testing.T) {
 	c := startLedByFirst(t, 4)
 	c.awaitOutput("has been rebuilt", "shard rebuild orders/0 --node db3 --wait")
 	c.awaitOutput("exit 0", "shard move orders/0 --to db1,db2,db4 --wait")
-	for _, i := range []int{0, 1, 3} {
+	c.procs[3].kill() // the recovery will continue from its copy
+	for _, i := range []int{0, 1} {
 		c.procs[i].kill()
 		mustDo(t, c.storages[i].Drop(t.Context(), 0))
 	}
@@ -48,7 +50,17 @@ func TestRecoveryNamesKeptDataOfFormerMember(t *testing.T) {
 	c.awaitOutput("may have set aside data .*no list from db3", "shard recover orders/0 --dry-run")
 	c.procs[2].start()
 	c.awaitOutput(warning, "shard recover orders/0 --dry-run")
+	c.wantOutput("confirm with --accept-data-loss(?s:.*)exit 2", "shard recover orders/0")
+	c.awaitOutput(warning, "shard recover orders/0 --dry-run") // the shard still has no leader
+
+	kept := regexp.MustCompile(`db3 +orders/set-aside-.*`).FindString(c.cairn("shard", "kept", "ls", "orders"))
 	c.wantOutput(warning, "shard recover orders/0 --accept-data-loss")
+	c.awaitOutput("exit 0", "shard move orders/0 --to db1,db2,db3 --wait") // a new copy must not replace the kept one
+	c.awaitOutput("exit 0", "shard move orders/0 --to db1,db2,db4 --wait") // nor must its removal delete it
+	c.awaitCopies(2)
+	if got := c.cairn("shard", "kept", "ls", "orders"); kept == "" || !strings.Contains(got, kept) {
+		t.Errorf("got the kept data\n%s\nwant it to include %q", got, kept)
+	}
 }
 
 // missSplits splits orders/0 into the shards 1, 3 and 4 while db3 is down. It returns the keys that db3 has.
