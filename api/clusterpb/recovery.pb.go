@@ -615,17 +615,18 @@ func (x *Survey) GetCopies() []*metapb.ShardCopy {
 
 // Replica is the state of one initialized replica in a store.
 type Replica struct {
-	state               protoimpl.MessageState  `protogen:"open.v1"`
-	Descriptor_         *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"` // at the applied index
-	ReplicaId           uint64                  `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
-	AppliedIndex        uint64                  `protobuf:"varint,3,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
-	LastIndex           uint64                  `protobuf:"varint,4,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"` // of the log
-	LastTerm            uint64                  `protobuf:"varint,5,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
-	LastWriteUnixMicros int64                   `protobuf:"varint,6,opt,name=last_write_unix_micros,json=lastWriteUnixMicros,proto3" json:"last_write_unix_micros,omitempty"` // time of the newest command in the log; 0: unknown
-	Changing            bool                    `protobuf:"varint,7,opt,name=changing,proto3" json:"changing,omitempty"`                                                      // the log has a change of the replicas that is not applied yet
-	Copy                *Copy                   `protobuf:"bytes,8,opt,name=copy,proto3" json:"copy,omitempty"`                                                               // of a shard; unset: the node is stopped, or its storage does not know the position
-	Subsumes            uint64                  `protobuf:"varint,9,opt,name=subsumes,proto3" json:"subsumes,omitempty"`                                                      // the range that a merge in the log subsumes, if that merge is not applied yet
-	Unfreezes           bool                    `protobuf:"varint,10,opt,name=unfreezes,proto3" json:"unfreezes,omitempty"`                                                   // the log has an entry that gives up a merge, and is not applied yet
+	state               protoimpl.MessageState       `protogen:"open.v1"`
+	Descriptor_         *metapb.RangeDescriptor      `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"` // at the applied index
+	ReplicaId           uint64                       `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
+	AppliedIndex        uint64                       `protobuf:"varint,3,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
+	LastIndex           uint64                       `protobuf:"varint,4,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"` // of the log
+	LastTerm            uint64                       `protobuf:"varint,5,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
+	LastWriteUnixMicros int64                        `protobuf:"varint,6,opt,name=last_write_unix_micros,json=lastWriteUnixMicros,proto3" json:"last_write_unix_micros,omitempty"` // time of the newest command in the log; 0: unknown
+	Changing            bool                         `protobuf:"varint,7,opt,name=changing,proto3" json:"changing,omitempty"`                                                      // the log has a change of the replicas that is not applied yet
+	Copy                *Copy                        `protobuf:"bytes,8,opt,name=copy,proto3" json:"copy,omitempty"`                                                               // of a shard; unset: the node is stopped, or its storage does not know the position
+	Subsumes            uint64                       `protobuf:"varint,9,opt,name=subsumes,proto3" json:"subsumes,omitempty"`                                                      // the range that a merge in the log subsumes, if that merge is not applied yet
+	Unfreezes           bool                         `protobuf:"varint,10,opt,name=unfreezes,proto3" json:"unfreezes,omitempty"`                                                   // the log has an entry that gives up a merge, and is not applied yet
+	Completed           *metapb.CompletedReplacement `protobuf:"bytes,11,opt,name=completed,proto3" json:"completed,omitempty"`                                                    // of a shard: the restore or upgrade whose data the storage has, but has not switched to
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -728,6 +729,13 @@ func (x *Replica) GetUnfreezes() bool {
 		return x.Unfreezes
 	}
 	return false
+}
+
+func (x *Replica) GetCompleted() *metapb.CompletedReplacement {
+	if x != nil {
+		return x.Completed
+	}
+	return nil
 }
 
 // Copy is the data of a shard in the storage of one node.
@@ -1032,7 +1040,9 @@ type Step struct {
 	// Of a shard without a whole copy: the earlier shard whose copy on the node has some of its keys.
 	Ancestor *uint32 `protobuf:"varint,12,opt,name=ancestor,proto3,oneof" json:"ancestor,omitempty"`
 	// The left neighbor, if its log has an unapplied merge with this range, and so may have later writes to the keys of both.
-	MergedInto    uint64 `protobuf:"varint,13,opt,name=merged_into,json=mergedInto,proto3" json:"merged_into,omitempty"`
+	MergedInto uint64 `protobuf:"varint,13,opt,name=merged_into,json=mergedInto,proto3" json:"merged_into,omitempty"`
+	// Of a shard: no survivor has seen the end of its restore or upgrade. The mark in the new descriptor shows how this step ends it.
+	InDoubt       bool `protobuf:"varint,14,opt,name=in_doubt,json=inDoubt,proto3" json:"in_doubt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1158,11 +1168,18 @@ func (x *Step) GetMergedInto() uint64 {
 	return 0
 }
 
+func (x *Step) GetInDoubt() bool {
+	if x != nil {
+		return x.InDoubt
+	}
+	return false
+}
+
 var File_api_clusterpb_recovery_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\n" +
-	"\x1capi/clusterpb/recovery.proto\x12\x11cairn.recovery.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x15api/metapb/meta.proto\"4\n" +
+	"\x1capi/clusterpb/recovery.proto\x12\x11cairn.recovery.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\"4\n" +
 	"\x12SaveClusterRequest\x12\x1e\n" +
 	"\n" +
 	"recipients\x18\x01 \x03(\tR\n" +
@@ -1209,7 +1226,7 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\breplicas\x18\x05 \x03(\v2\x1a.cairn.recovery.v1.ReplicaR\breplicas\x128\n" +
 	"\aindexed\x18\x06 \x03(\v2\x1e.cairn.meta.v1.RangeDescriptorR\aindexed\x12;\n" +
 	"\tkeyspaces\x18\a \x03(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\tkeyspaces\x120\n" +
-	"\x06copies\x18\b \x03(\v2\x18.cairn.meta.v1.ShardCopyR\x06copies\"\x81\x03\n" +
+	"\x06copies\x18\b \x03(\v2\x18.cairn.meta.v1.ShardCopyR\x06copies\"\xc4\x03\n" +
 	"\aReplica\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -1225,7 +1242,8 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\x04copy\x18\b \x01(\v2\x17.cairn.recovery.v1.CopyR\x04copy\x12\x1a\n" +
 	"\bsubsumes\x18\t \x01(\x04R\bsubsumes\x12\x1c\n" +
 	"\tunfreezes\x18\n" +
-	" \x01(\bR\tunfreezes\"\x8a\x01\n" +
+	" \x01(\bR\tunfreezes\x12A\n" +
+	"\tcompleted\x18\v \x01(\v2#.cairn.meta.v1.CompletedReplacementR\tcompleted\"\x8a\x01\n" +
 	"\x04Copy\x12\x14\n" +
 	"\x05whole\x18\x01 \x01(\bR\x05whole\x128\n" +
 	"\bposition\x18\x02 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x122\n" +
@@ -1244,7 +1262,7 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\x13created_unix_micros\x18\x02 \x01(\x03R\x11createdUnixMicros\x12\x1d\n" +
 	"\n" +
 	"lost_nodes\x18\x03 \x03(\x04R\tlostNodes\x12-\n" +
-	"\x05steps\x18\x04 \x03(\v2\x17.cairn.recovery.v1.StepR\x05steps\"\xfc\x03\n" +
+	"\x05steps\x18\x04 \x03(\v2\x17.cairn.recovery.v1.StepR\x05steps\"\x97\x04\n" +
 	"\x04Step\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12>\n" +
 	"\n" +
@@ -1265,7 +1283,8 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\breplaces\x18\v \x03(\x04R\breplaces\x12\x1f\n" +
 	"\bancestor\x18\f \x01(\rH\x00R\bancestor\x88\x01\x01\x12\x1f\n" +
 	"\vmerged_into\x18\r \x01(\x04R\n" +
-	"mergedIntoB\v\n" +
+	"mergedInto\x12\x19\n" +
+	"\bin_doubt\x18\x0e \x01(\bR\ainDoubtB\v\n" +
 	"\t_ancestor2\x89\x03\n" +
 	"\bRecovery\x12V\n" +
 	"\x06Survey\x12 .cairn.recovery.v1.SurveyRequest\x1a!.cairn.recovery.v1.SurveyResponse\"\x05\u0083\x1c\x01\a0\x01\x12\\\n" +
@@ -1288,29 +1307,30 @@ func file_api_clusterpb_recovery_proto_rawDescGZIP() []byte {
 
 var file_api_clusterpb_recovery_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_api_clusterpb_recovery_proto_goTypes = []any{
-	(*SaveClusterRequest)(nil),     // 0: cairn.recovery.v1.SaveClusterRequest
-	(*SaveClusterResponse)(nil),    // 1: cairn.recovery.v1.SaveClusterResponse
-	(*RediscoverRequest)(nil),      // 2: cairn.recovery.v1.RediscoverRequest
-	(*RediscoverResponse)(nil),     // 3: cairn.recovery.v1.RediscoverResponse
-	(*FoundShard)(nil),             // 4: cairn.recovery.v1.FoundShard
-	(*FoundCopy)(nil),              // 5: cairn.recovery.v1.FoundCopy
-	(*SurveyRequest)(nil),          // 6: cairn.recovery.v1.SurveyRequest
-	(*SurveyResponse)(nil),         // 7: cairn.recovery.v1.SurveyResponse
-	(*Survey)(nil),                 // 8: cairn.recovery.v1.Survey
-	(*Replica)(nil),                // 9: cairn.recovery.v1.Replica
-	(*Copy)(nil),                   // 10: cairn.recovery.v1.Copy
-	(*Candidate)(nil),              // 11: cairn.recovery.v1.Candidate
-	(*SnapshotRequest)(nil),        // 12: cairn.recovery.v1.SnapshotRequest
-	(*SnapshotResponse)(nil),       // 13: cairn.recovery.v1.SnapshotResponse
-	(*Plan)(nil),                   // 14: cairn.recovery.v1.Plan
-	(*Step)(nil),                   // 15: cairn.recovery.v1.Step
-	(*metapb.RestoredShard)(nil),   // 16: cairn.meta.v1.RestoredShard
-	(*metapb.ShardPosition)(nil),   // 17: cairn.meta.v1.ShardPosition
-	(*metapb.NodeRecord)(nil),      // 18: cairn.meta.v1.NodeRecord
-	(*metapb.RangeDescriptor)(nil), // 19: cairn.meta.v1.RangeDescriptor
-	(*metapb.KeyspaceRecord)(nil),  // 20: cairn.meta.v1.KeyspaceRecord
-	(*metapb.ShardCopy)(nil),       // 21: cairn.meta.v1.ShardCopy
-	(metapb.ReplicaKind)(0),        // 22: cairn.meta.v1.ReplicaKind
+	(*SaveClusterRequest)(nil),          // 0: cairn.recovery.v1.SaveClusterRequest
+	(*SaveClusterResponse)(nil),         // 1: cairn.recovery.v1.SaveClusterResponse
+	(*RediscoverRequest)(nil),           // 2: cairn.recovery.v1.RediscoverRequest
+	(*RediscoverResponse)(nil),          // 3: cairn.recovery.v1.RediscoverResponse
+	(*FoundShard)(nil),                  // 4: cairn.recovery.v1.FoundShard
+	(*FoundCopy)(nil),                   // 5: cairn.recovery.v1.FoundCopy
+	(*SurveyRequest)(nil),               // 6: cairn.recovery.v1.SurveyRequest
+	(*SurveyResponse)(nil),              // 7: cairn.recovery.v1.SurveyResponse
+	(*Survey)(nil),                      // 8: cairn.recovery.v1.Survey
+	(*Replica)(nil),                     // 9: cairn.recovery.v1.Replica
+	(*Copy)(nil),                        // 10: cairn.recovery.v1.Copy
+	(*Candidate)(nil),                   // 11: cairn.recovery.v1.Candidate
+	(*SnapshotRequest)(nil),             // 12: cairn.recovery.v1.SnapshotRequest
+	(*SnapshotResponse)(nil),            // 13: cairn.recovery.v1.SnapshotResponse
+	(*Plan)(nil),                        // 14: cairn.recovery.v1.Plan
+	(*Step)(nil),                        // 15: cairn.recovery.v1.Step
+	(*metapb.RestoredShard)(nil),        // 16: cairn.meta.v1.RestoredShard
+	(*metapb.ShardPosition)(nil),        // 17: cairn.meta.v1.ShardPosition
+	(*metapb.NodeRecord)(nil),           // 18: cairn.meta.v1.NodeRecord
+	(*metapb.RangeDescriptor)(nil),      // 19: cairn.meta.v1.RangeDescriptor
+	(*metapb.KeyspaceRecord)(nil),       // 20: cairn.meta.v1.KeyspaceRecord
+	(*metapb.ShardCopy)(nil),            // 21: cairn.meta.v1.ShardCopy
+	(*metapb.CompletedReplacement)(nil), // 22: cairn.meta.v1.CompletedReplacement
+	(metapb.ReplicaKind)(0),             // 23: cairn.meta.v1.ReplicaKind
 }
 var file_api_clusterpb_recovery_proto_depIdxs = []int32{
 	4,  // 0: cairn.recovery.v1.RediscoverResponse.shards:type_name -> cairn.recovery.v1.FoundShard
@@ -1326,28 +1346,29 @@ var file_api_clusterpb_recovery_proto_depIdxs = []int32{
 	21, // 10: cairn.recovery.v1.Survey.copies:type_name -> cairn.meta.v1.ShardCopy
 	19, // 11: cairn.recovery.v1.Replica.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	10, // 12: cairn.recovery.v1.Replica.copy:type_name -> cairn.recovery.v1.Copy
-	17, // 13: cairn.recovery.v1.Copy.position:type_name -> cairn.meta.v1.ShardPosition
-	17, // 14: cairn.recovery.v1.Copy.heard:type_name -> cairn.meta.v1.ShardPosition
-	22, // 15: cairn.recovery.v1.Candidate.kind:type_name -> cairn.meta.v1.ReplicaKind
-	10, // 16: cairn.recovery.v1.Candidate.copy:type_name -> cairn.recovery.v1.Copy
-	15, // 17: cairn.recovery.v1.Plan.steps:type_name -> cairn.recovery.v1.Step
-	19, // 18: cairn.recovery.v1.Step.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	9,  // 19: cairn.recovery.v1.Step.source:type_name -> cairn.recovery.v1.Replica
-	11, // 20: cairn.recovery.v1.Step.candidates:type_name -> cairn.recovery.v1.Candidate
-	17, // 21: cairn.recovery.v1.Step.reached:type_name -> cairn.meta.v1.ShardPosition
-	6,  // 22: cairn.recovery.v1.Recovery.Survey:input_type -> cairn.recovery.v1.SurveyRequest
-	12, // 23: cairn.recovery.v1.Recovery.Snapshot:input_type -> cairn.recovery.v1.SnapshotRequest
-	0,  // 24: cairn.recovery.v1.Recovery.SaveCluster:input_type -> cairn.recovery.v1.SaveClusterRequest
-	2,  // 25: cairn.recovery.v1.Recovery.Rediscover:input_type -> cairn.recovery.v1.RediscoverRequest
-	7,  // 26: cairn.recovery.v1.Recovery.Survey:output_type -> cairn.recovery.v1.SurveyResponse
-	13, // 27: cairn.recovery.v1.Recovery.Snapshot:output_type -> cairn.recovery.v1.SnapshotResponse
-	1,  // 28: cairn.recovery.v1.Recovery.SaveCluster:output_type -> cairn.recovery.v1.SaveClusterResponse
-	3,  // 29: cairn.recovery.v1.Recovery.Rediscover:output_type -> cairn.recovery.v1.RediscoverResponse
-	26, // [26:30] is the sub-list for method output_type
-	22, // [22:26] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	22, // 13: cairn.recovery.v1.Replica.completed:type_name -> cairn.meta.v1.CompletedReplacement
+	17, // 14: cairn.recovery.v1.Copy.position:type_name -> cairn.meta.v1.ShardPosition
+	17, // 15: cairn.recovery.v1.Copy.heard:type_name -> cairn.meta.v1.ShardPosition
+	23, // 16: cairn.recovery.v1.Candidate.kind:type_name -> cairn.meta.v1.ReplicaKind
+	10, // 17: cairn.recovery.v1.Candidate.copy:type_name -> cairn.recovery.v1.Copy
+	15, // 18: cairn.recovery.v1.Plan.steps:type_name -> cairn.recovery.v1.Step
+	19, // 19: cairn.recovery.v1.Step.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	9,  // 20: cairn.recovery.v1.Step.source:type_name -> cairn.recovery.v1.Replica
+	11, // 21: cairn.recovery.v1.Step.candidates:type_name -> cairn.recovery.v1.Candidate
+	17, // 22: cairn.recovery.v1.Step.reached:type_name -> cairn.meta.v1.ShardPosition
+	6,  // 23: cairn.recovery.v1.Recovery.Survey:input_type -> cairn.recovery.v1.SurveyRequest
+	12, // 24: cairn.recovery.v1.Recovery.Snapshot:input_type -> cairn.recovery.v1.SnapshotRequest
+	0,  // 25: cairn.recovery.v1.Recovery.SaveCluster:input_type -> cairn.recovery.v1.SaveClusterRequest
+	2,  // 26: cairn.recovery.v1.Recovery.Rediscover:input_type -> cairn.recovery.v1.RediscoverRequest
+	7,  // 27: cairn.recovery.v1.Recovery.Survey:output_type -> cairn.recovery.v1.SurveyResponse
+	13, // 28: cairn.recovery.v1.Recovery.Snapshot:output_type -> cairn.recovery.v1.SnapshotResponse
+	1,  // 29: cairn.recovery.v1.Recovery.SaveCluster:output_type -> cairn.recovery.v1.SaveClusterResponse
+	3,  // 30: cairn.recovery.v1.Recovery.Rediscover:output_type -> cairn.recovery.v1.RediscoverResponse
+	27, // [27:31] is the sub-list for method output_type
+	23, // [23:27] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_recovery_proto_init() }

@@ -1546,6 +1546,7 @@ type ShardCopy struct {
 	ReplicaId    uint64                 `protobuf:"varint,4,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`           // latest replica whose copy may have acknowledged writes; 0: the storage has only accepted an epoch
 	Lineage      uint64                 `protobuf:"varint,5,opt,name=lineage,proto3" json:"lineage,omitempty"`                                // to which the storage has switched
 	Replacement  *ReplacementMark       `protobuf:"bytes,6,opt,name=replacement,proto3" json:"replacement,omitempty"`                         // for which the storage may have built data that it has neither switched to nor discarded
+	Completed    *CompletedReplacement  `protobuf:"bytes,17,opt,name=completed,proto3" json:"completed,omitempty"`                            // set while the storage has all of the data of `replacement`
 	Recovery     uint64                 `protobuf:"varint,12,opt,name=recovery,proto3" json:"recovery,omitempty"`                             // latest RangeDescriptor.recovery under which the copy has led or followed
 	Stamp        uint64                 `protobuf:"fixed64,13,opt,name=stamp,proto3" json:"stamp,omitempty"`                                  // latest shard.Stamp that the storage has reported for the copy; 0: none
 	RolledBack   bool                   `protobuf:"varint,14,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`       // the copy has shown an earlier stamp, and has not caught up with a leader since
@@ -1629,6 +1630,13 @@ func (x *ShardCopy) GetLineage() uint64 {
 func (x *ShardCopy) GetReplacement() *ReplacementMark {
 	if x != nil {
 		return x.Replacement
+	}
+	return nil
+}
+
+func (x *ShardCopy) GetCompleted() *CompletedReplacement {
+	if x != nil {
+		return x.Completed
 	}
 	return nil
 }
@@ -5416,7 +5424,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x03 \x01(\fR\x03end\x128\n" +
 	"\bposition\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x19\n" +
-	"\brange_id\x18\x05 \x01(\x04R\arangeId\"\xdf\x03\n" +
+	"\brange_id\x18\x05 \x01(\x04R\arangeId\"\xa2\x04\n" +
 	"\tShardCopy\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
@@ -5424,7 +5432,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"replica_id\x18\x04 \x01(\x04R\treplicaId\x12\x18\n" +
 	"\alineage\x18\x05 \x01(\x04R\alineage\x12@\n" +
-	"\vreplacement\x18\x06 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\vreplacement\x12\x1a\n" +
+	"\vreplacement\x18\x06 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\vreplacement\x12A\n" +
+	"\tcompleted\x18\x11 \x01(\v2#.cairn.meta.v1.CompletedReplacementR\tcompleted\x12\x1a\n" +
 	"\brecovery\x18\f \x01(\x04R\brecovery\x12\x14\n" +
 	"\x05stamp\x18\r \x01(\x06R\x05stamp\x12\x1f\n" +
 	"\vrolled_back\x18\x0e \x01(\bR\n" +
@@ -5909,77 +5918,78 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
 var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_api_metapb_meta_proto_goTypes = []any{
-	(ReplicaRole)(0),           // 0: cairn.meta.v1.ReplicaRole
-	(ReplicaKind)(0),           // 1: cairn.meta.v1.ReplicaKind
-	(SyncState)(0),             // 2: cairn.meta.v1.SyncState
-	(Conversion)(0),            // 3: cairn.meta.v1.Conversion
-	(ShardPartition)(0),        // 4: cairn.meta.v1.ShardPartition
-	(NodeState)(0),             // 5: cairn.meta.v1.NodeState
-	(ConstraintKind)(0),        // 6: cairn.meta.v1.ConstraintKind
-	(OperationKind)(0),         // 7: cairn.meta.v1.OperationKind
-	(OperationState)(0),        // 8: cairn.meta.v1.OperationState
-	(KeyspaceState)(0),         // 9: cairn.meta.v1.KeyspaceState
-	(ShardElection)(0),         // 10: cairn.meta.v1.ShardElection
-	(ShardAcks)(0),             // 11: cairn.meta.v1.ShardAcks
-	(ShardFencing)(0),          // 12: cairn.meta.v1.ShardFencing
-	(*Replica)(nil),            // 13: cairn.meta.v1.Replica
-	(*RangeDescriptor)(nil),    // 14: cairn.meta.v1.RangeDescriptor
-	(*ShardSettings)(nil),      // 15: cairn.meta.v1.ShardSettings
-	(*ShardRaft)(nil),          // 16: cairn.meta.v1.ShardRaft
-	(*ShardRediscovery)(nil),   // 17: cairn.meta.v1.ShardRediscovery
-	(*ShardFloor)(nil),         // 18: cairn.meta.v1.ShardFloor
-	(*ShardCut)(nil),           // 19: cairn.meta.v1.ShardCut
-	(*ShardPart)(nil),          // 20: cairn.meta.v1.ShardPart
-	(*ShardCopy)(nil),          // 21: cairn.meta.v1.ShardCopy
-	(*KeptData)(nil),           // 22: cairn.meta.v1.KeptData
-	(*ShardLeader)(nil),        // 23: cairn.meta.v1.ShardLeader
-	(*ShardPosition)(nil),      // 24: cairn.meta.v1.ShardPosition
-	(*Frozen)(nil),             // 25: cairn.meta.v1.Frozen
-	(*LocalityTier)(nil),       // 26: cairn.meta.v1.LocalityTier
-	(*NodeRecord)(nil),         // 27: cairn.meta.v1.NodeRecord
-	(*StorageAgent)(nil),       // 28: cairn.meta.v1.StorageAgent
-	(*Start)(nil),              // 29: cairn.meta.v1.Start
-	(*Lineage)(nil),            // 30: cairn.meta.v1.Lineage
-	(*NodeLoad)(nil),           // 31: cairn.meta.v1.NodeLoad
-	(*HeartbeatRequest)(nil),   // 32: cairn.meta.v1.HeartbeatRequest
-	(*PeerReport)(nil),         // 33: cairn.meta.v1.PeerReport
-	(*Failover)(nil),           // 34: cairn.meta.v1.Failover
-	(*HeartbeatResponse)(nil),  // 35: cairn.meta.v1.HeartbeatResponse
-	(*NodeHealth)(nil),         // 36: cairn.meta.v1.NodeHealth
-	(*Constraint)(nil),         // 37: cairn.meta.v1.Constraint
-	(*PlacementPolicy)(nil),    // 38: cairn.meta.v1.PlacementPolicy
-	(*ClusterPolicy)(nil),      // 39: cairn.meta.v1.ClusterPolicy
-	(*PolicyRecord)(nil),       // 40: cairn.meta.v1.PolicyRecord
-	(*ShardPolicy)(nil),        // 41: cairn.meta.v1.ShardPolicy
-	(*Operation)(nil),          // 42: cairn.meta.v1.Operation
-	(*Explanation)(nil),        // 43: cairn.meta.v1.Explanation
-	(*SieveRule)(nil),          // 44: cairn.meta.v1.SieveRule
-	(*Candidate)(nil),          // 45: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),     // 46: cairn.meta.v1.KeyspaceRecord
-	(*Rediscovery)(nil),        // 47: cairn.meta.v1.Rediscovery
-	(*FormerMachine)(nil),      // 48: cairn.meta.v1.FormerMachine
-	(*RestoredShard)(nil),      // 49: cairn.meta.v1.RestoredShard
-	(*ShardGroup)(nil),         // 50: cairn.meta.v1.ShardGroup
-	(*ReplicaSet)(nil),         // 51: cairn.meta.v1.ReplicaSet
-	(*ShardBackup)(nil),        // 52: cairn.meta.v1.ShardBackup
-	(*ShardArchive)(nil),       // 53: cairn.meta.v1.ShardArchive
-	(*StorageDescription)(nil), // 54: cairn.meta.v1.StorageDescription
-	(*StorageTerms)(nil),       // 55: cairn.meta.v1.StorageTerms
-	(*ShardGuarantees)(nil),    // 56: cairn.meta.v1.ShardGuarantees
-	(*StoreIdentity)(nil),      // 57: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),        // 58: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),        // 59: cairn.meta.v1.NodeAddress
-	nil,                        // 60: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
-	(*ReplacementMark)(nil),    // 61: cairn.meta.v1.ReplacementMark
-	(*ShardLineage)(nil),       // 62: cairn.meta.v1.ShardLineage
-	(*Pool)(nil),               // 63: cairn.meta.v1.Pool
-	(*StorageVitals)(nil),      // 64: cairn.meta.v1.StorageVitals
-	(*Traffic)(nil),            // 65: cairn.meta.v1.Traffic
-	(*NodeReport)(nil),         // 66: cairn.meta.v1.NodeReport
-	(*Targets)(nil),            // 67: cairn.meta.v1.Targets
-	(*Rollout)(nil),            // 68: cairn.meta.v1.Rollout
-	(*Replacement)(nil),        // 69: cairn.meta.v1.Replacement
-	(*Scheduled)(nil),          // 70: cairn.meta.v1.Scheduled
+	(ReplicaRole)(0),             // 0: cairn.meta.v1.ReplicaRole
+	(ReplicaKind)(0),             // 1: cairn.meta.v1.ReplicaKind
+	(SyncState)(0),               // 2: cairn.meta.v1.SyncState
+	(Conversion)(0),              // 3: cairn.meta.v1.Conversion
+	(ShardPartition)(0),          // 4: cairn.meta.v1.ShardPartition
+	(NodeState)(0),               // 5: cairn.meta.v1.NodeState
+	(ConstraintKind)(0),          // 6: cairn.meta.v1.ConstraintKind
+	(OperationKind)(0),           // 7: cairn.meta.v1.OperationKind
+	(OperationState)(0),          // 8: cairn.meta.v1.OperationState
+	(KeyspaceState)(0),           // 9: cairn.meta.v1.KeyspaceState
+	(ShardElection)(0),           // 10: cairn.meta.v1.ShardElection
+	(ShardAcks)(0),               // 11: cairn.meta.v1.ShardAcks
+	(ShardFencing)(0),            // 12: cairn.meta.v1.ShardFencing
+	(*Replica)(nil),              // 13: cairn.meta.v1.Replica
+	(*RangeDescriptor)(nil),      // 14: cairn.meta.v1.RangeDescriptor
+	(*ShardSettings)(nil),        // 15: cairn.meta.v1.ShardSettings
+	(*ShardRaft)(nil),            // 16: cairn.meta.v1.ShardRaft
+	(*ShardRediscovery)(nil),     // 17: cairn.meta.v1.ShardRediscovery
+	(*ShardFloor)(nil),           // 18: cairn.meta.v1.ShardFloor
+	(*ShardCut)(nil),             // 19: cairn.meta.v1.ShardCut
+	(*ShardPart)(nil),            // 20: cairn.meta.v1.ShardPart
+	(*ShardCopy)(nil),            // 21: cairn.meta.v1.ShardCopy
+	(*KeptData)(nil),             // 22: cairn.meta.v1.KeptData
+	(*ShardLeader)(nil),          // 23: cairn.meta.v1.ShardLeader
+	(*ShardPosition)(nil),        // 24: cairn.meta.v1.ShardPosition
+	(*Frozen)(nil),               // 25: cairn.meta.v1.Frozen
+	(*LocalityTier)(nil),         // 26: cairn.meta.v1.LocalityTier
+	(*NodeRecord)(nil),           // 27: cairn.meta.v1.NodeRecord
+	(*StorageAgent)(nil),         // 28: cairn.meta.v1.StorageAgent
+	(*Start)(nil),                // 29: cairn.meta.v1.Start
+	(*Lineage)(nil),              // 30: cairn.meta.v1.Lineage
+	(*NodeLoad)(nil),             // 31: cairn.meta.v1.NodeLoad
+	(*HeartbeatRequest)(nil),     // 32: cairn.meta.v1.HeartbeatRequest
+	(*PeerReport)(nil),           // 33: cairn.meta.v1.PeerReport
+	(*Failover)(nil),             // 34: cairn.meta.v1.Failover
+	(*HeartbeatResponse)(nil),    // 35: cairn.meta.v1.HeartbeatResponse
+	(*NodeHealth)(nil),           // 36: cairn.meta.v1.NodeHealth
+	(*Constraint)(nil),           // 37: cairn.meta.v1.Constraint
+	(*PlacementPolicy)(nil),      // 38: cairn.meta.v1.PlacementPolicy
+	(*ClusterPolicy)(nil),        // 39: cairn.meta.v1.ClusterPolicy
+	(*PolicyRecord)(nil),         // 40: cairn.meta.v1.PolicyRecord
+	(*ShardPolicy)(nil),          // 41: cairn.meta.v1.ShardPolicy
+	(*Operation)(nil),            // 42: cairn.meta.v1.Operation
+	(*Explanation)(nil),          // 43: cairn.meta.v1.Explanation
+	(*SieveRule)(nil),            // 44: cairn.meta.v1.SieveRule
+	(*Candidate)(nil),            // 45: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),       // 46: cairn.meta.v1.KeyspaceRecord
+	(*Rediscovery)(nil),          // 47: cairn.meta.v1.Rediscovery
+	(*FormerMachine)(nil),        // 48: cairn.meta.v1.FormerMachine
+	(*RestoredShard)(nil),        // 49: cairn.meta.v1.RestoredShard
+	(*ShardGroup)(nil),           // 50: cairn.meta.v1.ShardGroup
+	(*ReplicaSet)(nil),           // 51: cairn.meta.v1.ReplicaSet
+	(*ShardBackup)(nil),          // 52: cairn.meta.v1.ShardBackup
+	(*ShardArchive)(nil),         // 53: cairn.meta.v1.ShardArchive
+	(*StorageDescription)(nil),   // 54: cairn.meta.v1.StorageDescription
+	(*StorageTerms)(nil),         // 55: cairn.meta.v1.StorageTerms
+	(*ShardGuarantees)(nil),      // 56: cairn.meta.v1.ShardGuarantees
+	(*StoreIdentity)(nil),        // 57: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),          // 58: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),          // 59: cairn.meta.v1.NodeAddress
+	nil,                          // 60: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	(*ReplacementMark)(nil),      // 61: cairn.meta.v1.ReplacementMark
+	(*ShardLineage)(nil),         // 62: cairn.meta.v1.ShardLineage
+	(*CompletedReplacement)(nil), // 63: cairn.meta.v1.CompletedReplacement
+	(*Pool)(nil),                 // 64: cairn.meta.v1.Pool
+	(*StorageVitals)(nil),        // 65: cairn.meta.v1.StorageVitals
+	(*Traffic)(nil),              // 66: cairn.meta.v1.Traffic
+	(*NodeReport)(nil),           // 67: cairn.meta.v1.NodeReport
+	(*Targets)(nil),              // 68: cairn.meta.v1.Targets
+	(*Rollout)(nil),              // 69: cairn.meta.v1.Rollout
+	(*Replacement)(nil),          // 70: cairn.meta.v1.Replacement
+	(*Scheduled)(nil),            // 71: cairn.meta.v1.Scheduled
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -6005,64 +6015,65 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	20, // 20: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
 	24, // 21: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
 	61, // 22: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	24, // 23: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
-	24, // 24: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
-	26, // 25: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
-	5,  // 26: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
-	29, // 27: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
-	28, // 28: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	63, // 29: cairn.meta.v1.NodeLoad.store:type_name -> cairn.meta.v1.Pool
-	64, // 30: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
-	65, // 31: cairn.meta.v1.NodeLoad.writes:type_name -> cairn.meta.v1.Traffic
-	31, // 32: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	33, // 33: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	66, // 34: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	34, // 35: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	27, // 36: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	36, // 37: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	67, // 38: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	31, // 39: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	33, // 40: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	34, // 41: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
-	6,  // 42: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	37, // 43: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	37, // 44: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	37, // 45: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
-	37, // 46: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
-	37, // 47: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
-	38, // 48: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	39, // 49: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	41, // 50: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	60, // 51: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
-	38, // 52: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	20, // 53: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
-	7,  // 54: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	8,  // 55: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	68, // 56: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	69, // 57: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
-	70, // 58: cairn.meta.v1.Operation.scheduled:type_name -> cairn.meta.v1.Scheduled
-	14, // 59: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	45, // 60: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	44, // 61: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	9,  // 62: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	14, // 63: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	50, // 64: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	47, // 65: cairn.meta.v1.KeyspaceRecord.rediscovery:type_name -> cairn.meta.v1.Rediscovery
-	48, // 66: cairn.meta.v1.Rediscovery.machines:type_name -> cairn.meta.v1.FormerMachine
-	49, // 67: cairn.meta.v1.Rediscovery.shards:type_name -> cairn.meta.v1.RestoredShard
-	11, // 68: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	10, // 69: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	4,  // 70: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	51, // 71: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
-	55, // 72: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
-	12, // 73: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
-	27, // 74: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	59, // 75: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	76, // [76:76] is the sub-list for method output_type
-	76, // [76:76] is the sub-list for method input_type
-	76, // [76:76] is the sub-list for extension type_name
-	76, // [76:76] is the sub-list for extension extendee
-	0,  // [0:76] is the sub-list for field type_name
+	63, // 23: cairn.meta.v1.ShardCopy.completed:type_name -> cairn.meta.v1.CompletedReplacement
+	24, // 24: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
+	24, // 25: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
+	26, // 26: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
+	5,  // 27: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
+	29, // 28: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
+	28, // 29: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
+	64, // 30: cairn.meta.v1.NodeLoad.store:type_name -> cairn.meta.v1.Pool
+	65, // 31: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
+	66, // 32: cairn.meta.v1.NodeLoad.writes:type_name -> cairn.meta.v1.Traffic
+	31, // 33: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	33, // 34: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	67, // 35: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	34, // 36: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	27, // 37: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	36, // 38: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	68, // 39: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	31, // 40: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	33, // 41: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	34, // 42: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	6,  // 43: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	37, // 44: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	37, // 45: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	37, // 46: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	37, // 47: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	37, // 48: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	38, // 49: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	39, // 50: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	41, // 51: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	60, // 52: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	38, // 53: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	20, // 54: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
+	7,  // 55: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	8,  // 56: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	69, // 57: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	70, // 58: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	71, // 59: cairn.meta.v1.Operation.scheduled:type_name -> cairn.meta.v1.Scheduled
+	14, // 60: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	45, // 61: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	44, // 62: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	9,  // 63: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	14, // 64: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	50, // 65: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	47, // 66: cairn.meta.v1.KeyspaceRecord.rediscovery:type_name -> cairn.meta.v1.Rediscovery
+	48, // 67: cairn.meta.v1.Rediscovery.machines:type_name -> cairn.meta.v1.FormerMachine
+	49, // 68: cairn.meta.v1.Rediscovery.shards:type_name -> cairn.meta.v1.RestoredShard
+	11, // 69: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	10, // 70: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	4,  // 71: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
+	51, // 72: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
+	55, // 73: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
+	12, // 74: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
+	27, // 75: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	59, // 76: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	77, // [77:77] is the sub-list for method output_type
+	77, // [77:77] is the sub-list for method input_type
+	77, // [77:77] is the sub-list for extension type_name
+	77, // [77:77] is the sub-list for extension extendee
+	0,  // [0:77] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }

@@ -472,6 +472,59 @@ func (x *ReplacementMark) GetState() ReplacementState {
 	return ReplacementState_REPLACEMENT_STATE_UNSPECIFIED
 }
 
+// CompletedReplacement records that a storage has all of the new data of a replacement, so that it could switch.
+type CompletedReplacement struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	History       uint64                 `protobuf:"varint,2,opt,name=history,proto3" json:"history,omitempty"` // see shard.Progress.History
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CompletedReplacement) Reset() {
+	*x = CompletedReplacement{}
+	mi := &file_api_metapb_replacement_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CompletedReplacement) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CompletedReplacement) ProtoMessage() {}
+
+func (x *CompletedReplacement) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_replacement_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CompletedReplacement.ProtoReflect.Descriptor instead.
+func (*CompletedReplacement) Descriptor() ([]byte, []int) {
+	return file_api_metapb_replacement_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *CompletedReplacement) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *CompletedReplacement) GetHistory() uint64 {
+	if x != nil {
+		return x.History
+	}
+	return 0
+}
+
 // ShardLineage is the data of a shard since its latest switch.
 type ShardLineage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -484,7 +537,7 @@ type ShardLineage struct {
 
 func (x *ShardLineage) Reset() {
 	*x = ShardLineage{}
-	mi := &file_api_metapb_replacement_proto_msgTypes[3]
+	mi := &file_api_metapb_replacement_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -496,7 +549,7 @@ func (x *ShardLineage) String() string {
 func (*ShardLineage) ProtoMessage() {}
 
 func (x *ShardLineage) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_replacement_proto_msgTypes[3]
+	mi := &file_api_metapb_replacement_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -509,7 +562,7 @@ func (x *ShardLineage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLineage.ProtoReflect.Descriptor instead.
 func (*ShardLineage) Descriptor() ([]byte, []int) {
-	return file_api_metapb_replacement_proto_rawDescGZIP(), []int{3}
+	return file_api_metapb_replacement_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ShardLineage) GetId() uint64 {
@@ -575,7 +628,10 @@ const file_api_metapb_replacement_proto_rawDesc = "" +
 	"\ahistory\x18\t \x01(\x04R\ahistory\"X\n" +
 	"\x0fReplacementMark\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x125\n" +
-	"\x05state\x18\x02 \x01(\x0e2\x1f.cairn.meta.v1.ReplacementStateR\x05state\"[\n" +
+	"\x05state\x18\x02 \x01(\x0e2\x1f.cairn.meta.v1.ReplacementStateR\x05state\"@\n" +
+	"\x14CompletedReplacement\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
+	"\ahistory\x18\x02 \x01(\x04R\ahistory\"[\n" +
 	"\fShardLineage\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1f\n" +
 	"\vfirst_epoch\x18\x02 \x01(\x04R\n" +
@@ -610,18 +666,19 @@ func file_api_metapb_replacement_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_replacement_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_api_metapb_replacement_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_api_metapb_replacement_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_api_metapb_replacement_proto_goTypes = []any{
-	(ReplacementStep)(0),        // 0: cairn.meta.v1.ReplacementStep
-	(ReplacementState)(0),       // 1: cairn.meta.v1.ReplacementState
-	(*Replacement)(nil),         // 2: cairn.meta.v1.Replacement
-	(*ReplacementProgress)(nil), // 3: cairn.meta.v1.ReplacementProgress
-	(*ReplacementMark)(nil),     // 4: cairn.meta.v1.ReplacementMark
-	(*ShardLineage)(nil),        // 5: cairn.meta.v1.ShardLineage
-	nil,                         // 6: cairn.meta.v1.Replacement.OptionsEntry
+	(ReplacementStep)(0),         // 0: cairn.meta.v1.ReplacementStep
+	(ReplacementState)(0),        // 1: cairn.meta.v1.ReplacementState
+	(*Replacement)(nil),          // 2: cairn.meta.v1.Replacement
+	(*ReplacementProgress)(nil),  // 3: cairn.meta.v1.ReplacementProgress
+	(*ReplacementMark)(nil),      // 4: cairn.meta.v1.ReplacementMark
+	(*CompletedReplacement)(nil), // 5: cairn.meta.v1.CompletedReplacement
+	(*ShardLineage)(nil),         // 6: cairn.meta.v1.ShardLineage
+	nil,                          // 7: cairn.meta.v1.Replacement.OptionsEntry
 }
 var file_api_metapb_replacement_proto_depIdxs = []int32{
-	6, // 0: cairn.meta.v1.Replacement.options:type_name -> cairn.meta.v1.Replacement.OptionsEntry
+	7, // 0: cairn.meta.v1.Replacement.options:type_name -> cairn.meta.v1.Replacement.OptionsEntry
 	0, // 1: cairn.meta.v1.Replacement.step:type_name -> cairn.meta.v1.ReplacementStep
 	1, // 2: cairn.meta.v1.ReplacementMark.state:type_name -> cairn.meta.v1.ReplacementState
 	3, // [3:3] is the sub-list for method output_type
@@ -642,7 +699,7 @@ func file_api_metapb_replacement_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_replacement_proto_rawDesc), len(file_api_metapb_replacement_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   5,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

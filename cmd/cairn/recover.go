@@ -66,6 +66,10 @@ of the last write in that replica. Later writes may be lost.
 For a shard, the plan lists all surviving copies, and chooses the most advanced one. Only a running node can report the
 position of its copy, so keep the survivors and their databases running.
 
+If no survivor has seen the end of a restore or an upgrade, the plan is written only with --in-doubt. The action finish
+continues with the new data, in each shard for which a survivor has all of it. The action undo deletes the new data, and
+returns to the former data.
+
 The plan is refused if a lost node answers this command or a survivor. A node behind a broken link cannot answer, so
 make sure yourself that the lost nodes are down, and that they stay down. Otherwise there will be two leaders. A plan
 that promotes an observer, as in a failover to a second site, is written only with --yes-they-are-down.`,
@@ -81,11 +85,15 @@ that promotes an observer, as in a failover to a second site, is written only wi
 	down := c.Flags().StringSlice("yes-they-are-down", nil,
 		"repeat the lost `NODES` to confirm that they are turned off, or cut off from all clients")
 	cli.CompleteFlag(c, "yes-they-are-down", cli.Completer(e, listNodes))
+	inDoubt := c.Flags().String("in-doubt", "",
+		"the `ACTION` for a restore or an upgrade whose end no survivor has seen: finish or undo")
+	cli.CompleteValues(c, "in-doubt", string(doubtFinish), string(doubtUndo))
 	dry := dryRunFlag(c)
 	output := addOutputFlag(c)
 	c.RunE = func(c *cobra.Command, args []string) error {
+		choice := doubtChoice(*inDoubt)
 		out, err := output.printer(e)
-		if err != nil {
+		if err := cmp.Or(err, choice.validate()); err != nil {
 			return err
 		}
 		s := &surveyor{failed: map[uint64]error{}}
@@ -112,6 +120,7 @@ that promotes an observer, as in a failover to a second site, is written only wi
 			return fmt.Errorf("recover plan: declared lost, but still running: %s: a recovery now would allow two "+
 				"leaders; repair the network, or stop these nodes and their databases", out.nodes.List(running))
 		}
+		choice.applyTo(s.surveys)
 		plan, err := s.plan()
 		if err != nil {
 			return fmt.Errorf("recover plan: %w", err)
@@ -119,7 +128,7 @@ that promotes an observer, as in a failover to a second site, is written only wi
 		if err := out.plan(plan); err != nil || *dry || len(plan.Steps) == 0 {
 			return err
 		}
-		if err := checkConfirmed(plan, *down, out.nodes); err != nil {
+		if err := cmp.Or(checkConfirmed(plan, *down, out.nodes), choice.check(plan)); err != nil {
 			return err
 		}
 		return writePlan(e.Err, args[0], plan, out.nodes)
@@ -256,6 +265,7 @@ func (p printer) plan(plan *clusterpb.Plan) error {
 		}
 		if d.Shard != nil { // the log of its range has none of its writes
 			v.Candidates, v.Loss, v.LastWrite = toSurvivorViews(s), describeLoss(s), ""
+			v.InDoubt = string(doubtChoiceOf(s))
 			candidates = append(candidates, p.candidateRows(cli.RangeName(d), &v)...)
 		}
 		views = append(views, v)

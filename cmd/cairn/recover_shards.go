@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"fmt"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/desc"
@@ -28,7 +26,7 @@ func toSurvivorViews(s *clusterpb.Step) (views []survivorView) {
 		}
 		switch {
 		case c.Kind == desc.Witness:
-		case c.Copy == nil:
+		case c.Copy == nil, c.Copy.Whole && finishesReplacement(s):
 			v.Position = "unknown"
 		case !c.Copy.Whole:
 			v.Position = "incomplete"
@@ -42,17 +40,13 @@ func toSurvivorViews(s *clusterpb.Step) (views []survivorView) {
 
 // describeLoss describes what a shard loses. It never says "none", which no survivor can know.
 func describeLoss(s *clusterpb.Step) string {
-	if abandonsReplacement(s) {
+	switch {
+	case finishesReplacement(s):
+		return "unknown: it FINISHES a restore or upgrade that was running, and lacks any later write"
+	case s.InDoubt:
 		return describeLostWrites(s) + "; it may also UNDO a restore or upgrade that was running"
 	}
 	return describeLostWrites(s)
-}
-
-// abandonsReplacement reports whether a step discards a restore or an upgrade whose end its source has not seen. The
-// lost nodes may have switched to the new data.
-func abandonsReplacement(s *clusterpb.Step) bool {
-	planned, seen := s.Descriptor_.Shard.GetReplacement(), s.Source.GetDescriptor_().GetShard().GetReplacement()
-	return s.Source != nil && planned.GetState() == desc.Discarded && !proto.Equal(planned, seen)
 }
 
 func describeLostWrites(s *clusterpb.Step) string {
@@ -108,4 +102,5 @@ type stepView struct {
 	// Only for a shard.
 	Candidates []survivorView `json:"candidates,omitempty"`
 	Loss       string         `json:"loss,omitempty"`
+	InDoubt    string         `json:"in_doubt,omitempty"` // finish or undo: how the step ends a restore or an upgrade
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 
@@ -9,34 +10,34 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-func TestLossNamesReplacementThatRecoveryAbandons(t *testing.T) {
-	const none = metapb.ReplacementState_REPLACEMENT_STATE_UNSPECIFIED
-	shardIn := func(state metapb.ReplacementState) *metapb.RangeDescriptor {
-		d := &metapb.RangeDescriptor{Shard: &metapb.ShardSettings{}}
-		if state != none {
-			d.Shard.Replacement = &metapb.ReplacementMark{Id: 7, State: state}
+func TestPlanNeedsChoiceForReplacementInDoubt(t *testing.T) {
+	step := func(state metapb.ReplacementState, inDoubt bool) *clusterpb.Step {
+		shard := &metapb.ShardSettings{Replacement: &metapb.ReplacementMark{Id: 7, State: state}}
+		source := &clusterpb.Replica{Copy: &clusterpb.Copy{Whole: true}}
+		return &clusterpb.Step{Descriptor_: &metapb.RangeDescriptor{Shard: shard}, Source: source, InDoubt: inDoubt}
+	}
+	known, finished, undone := step(desc.Discarded, false), step(desc.Switched, true), step(desc.Discarded, true)
+	for s, want := range map[*clusterpb.Step]string{known: "", finished: "FINISHES", undone: "UNDO"} {
+		got := describeLoss(s)
+		if strings.Contains(got, want+" a restore or upgrade") != s.InDoubt {
+			t.Errorf("%v: got the loss %q, want the warning %q", s, got, want)
 		}
-		return d
 	}
 	for _, c := range []struct {
-		source, newest metapb.ReplacementState // as the chosen survivor knows it, and the best informed one
-		want           bool
+		steps  []*clusterpb.Step
+		choice doubtChoice
+		want   string
 	}{
-		{none, none, false},
-		{desc.Preparing, desc.Preparing, true},
-		{desc.Stopped, desc.Stopped, true},
-		{none, desc.Stopped, true},
-		{desc.Stopped, desc.Switched, false},
-		{desc.Discarded, desc.Discarded, false},
+		{[]*clusterpb.Step{known}, "", "<nil>"},
+		{[]*clusterpb.Step{finished}, "", "Add --in-doubt finish"},
+		{[]*clusterpb.Step{finished, undone}, "", "in both cases"},
+		{[]*clusterpb.Step{finished, undone}, doubtFinish, "<nil>"},
+		{[]*clusterpb.Step{undone}, "", "none has all of the new data"},
+		{[]*clusterpb.Step{undone}, doubtFinish, "none has all of the new data"},
+		{[]*clusterpb.Step{undone}, doubtUndo, "<nil>"},
 	} {
-		next, err := desc.Recover(shardIn(c.newest), 1, nil)
-		if err != nil {
-			t.Fatal(err)
-		}
-		source := &clusterpb.Replica{Descriptor_: shardIn(c.source), Copy: &clusterpb.Copy{Whole: true}}
-		got := describeLoss(&clusterpb.Step{Descriptor_: next, Source: source})
-		if strings.Contains(got, "UNDO a restore or upgrade") != c.want {
-			t.Errorf("%+v: got %q", c, got)
+		if err := c.choice.check(&clusterpb.Plan{Steps: c.steps}); !strings.Contains(fmt.Sprint(err), c.want) {
+			t.Errorf("%v with %q: got the error %v, want %q", c.steps, c.choice, err, c.want)
 		}
 	}
 }

@@ -104,6 +104,7 @@ type candidate struct {
 	observers uint64                  // among the survivors
 	copies    []survivor              // of a shard, in the order of their nodes
 	unfreezes bool                    // a survivor is about to give up a merge
+	inDoubt   bool                    // no survivor has seen the end of the shard's restore or upgrade
 	hasQuorum bool
 }
 
@@ -217,7 +218,8 @@ func (c *candidate) addSurvivor(node base.NodeID, r *clusterpb.Replica) {
 		c.observers++
 	}
 	if r.Descriptor_.Shard != nil {
-		c.copies = append(c.copies, survivor{&clusterpb.Candidate{NodeId: uint64(node), Copy: r.Copy}, r})
+		s := survivor{Candidate: &clusterpb.Candidate{NodeId: uint64(node), Copy: r.Copy}, replica: r}
+		c.copies = append(c.copies, s)
 	}
 	if c.latest == nil || compareLogs(r, c.latest) > 0 {
 		c.latest, c.best, c.node = r, r, node
@@ -282,6 +284,7 @@ func (p *planner) planKeyspace(ranges []*candidate) ([]*clusterpb.Step, error) {
 		if !c.hasQuorum {
 			broken++
 			if c.newest.Shard != nil {
+				c.finishReplacement()
 				c.chooseCopy()
 				p.preferAncestor(c)
 			}
@@ -325,7 +328,7 @@ func (p *planner) planKeyspace(ranges []*candidate) ([]*clusterpb.Step, error) {
 			desc.AllowEmptySurvivor(next)
 		}
 		step := &clusterpb.Step{NodeId: uint64(c.node), Descriptor_: next, Source: c.best, Survivors: c.survivors}
-		step.LastTerm, step.LastIndex = c.latest.LastTerm, c.latest.LastIndex
+		step.LastTerm, step.LastIndex, step.InDoubt = c.latest.LastTerm, c.latest.LastIndex, c.inDoubt
 		c.describeCopies(step)
 		if desc.Partitioned(next) && !c.best.Copy.GetWhole() {
 			step.Ancestor = shardOf(p.bestAncestor(next, c.node))

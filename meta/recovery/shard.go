@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -17,6 +19,7 @@ import (
 type survivor struct {
 	*clusterpb.Candidate
 	replica *clusterpb.Replica
+	lineage uint64 // of its data; chooseCopy sets it
 }
 
 // Forecast describes the recovery of a shard whose range has kept its quorum, like a step of a plan. It considers the
@@ -44,6 +47,31 @@ func Forecast(st *clusterpb.ShardStatus) *clusterpb.Step {
 	return step
 }
 
+// finishReplacement lets a shard switch to the data of a restore or an upgrade whose end no survivor has seen, if a
+// survivor has all of that data. The lost nodes may have switched. A switch keeps the former data of a restore, whereas
+// going back deletes the new data.
+func (c *candidate) finishReplacement() {
+	d, mark := c.newest, c.newest.Shard.GetReplacement()
+	c.inDoubt = mark.GetState() == desc.Preparing || mark.GetState() == desc.Stopped
+	if !desc.IsStopped(d) {
+		return
+	}
+	lineage := &metapb.ShardLineage{Id: mark.Id}
+	var source *metapb.Replica
+	var history uint64
+	for _, s := range c.copies {
+		r := desc.Replica(d, base.ReplicaID(s.replica.ReplicaId))
+		if completed := s.replica.Completed; r != nil && completed.GetId() == mark.Id {
+			lineage.Prepared = append(lineage.Prepared, r.ReplicaId)
+			source, history = r, max(history, completed.GetHistory())
+		}
+	}
+	if source != nil {
+		lineage.FirstEpoch = max(d.ShardLeader.GetEpoch(), leadership.Epoch(d, c.latest.LastTerm)) + 1
+		c.newest = desc.Switch(d, lineage, source, history)
+	}
+}
+
 // chooseCopy replaces c.best by the replica with the best copy of a shard, or by nil if only witnesses have survived.
 //
 // A copy that is in sync has every acknowledged write. But all survivors may have missed that it left the set. So it
@@ -55,7 +83,7 @@ func (c *candidate) chooseCopy() {
 		s.Kind = cmp.Or(current, desc.Replica(s.replica.Descriptor_, base.ReplicaID(s.replica.ReplicaId))).GetKind()
 		s.InSync = current.GetSync() == desc.InSync
 		if s.Kind != desc.Witness && canProvide(s.replica.Descriptor_, c.newest) {
-			copies = append(copies, s)
+			copies = append(copies, s.afterSwitch(c.newest.Shard.GetLineage()))
 		}
 	}
 	c.best = nil
@@ -64,10 +92,10 @@ func (c *candidate) chooseCopy() {
 	}
 	// Positions from before a restore or an upgrade say nothing about the present data.
 	latest := slices.MaxFunc(copies, func(a, b survivor) int {
-		return cmp.Or(compareBools(a.mayBeWhole(), b.mayBeWhole()), cmp.Compare(a.lineage(), b.lineage()))
+		return cmp.Or(compareBools(a.mayBeWhole(), b.mayBeWhole()), cmp.Compare(a.lineage, b.lineage))
 	})
 	for _, s := range copies {
-		if s.lineage() < latest.lineage() {
+		if s.lineage < latest.lineage {
 			s.Copy = &clusterpb.Copy{}
 		}
 	}
@@ -104,7 +132,18 @@ func (c *candidate) describeCopies(step *clusterpb.Step) {
 	}
 }
 
-func (s survivor) lineage() uint64               { return s.replica.Descriptor_.Shard.GetLineage().GetId() }
+// afterSwitch returns the survivor with the lineage of its data. If it has missed the switch to l, but has prepared the
+// new data, then that data counts, and not the copy that its node has reported.
+func (s survivor) afterSwitch(l *metapb.ShardLineage) survivor {
+	s.lineage = s.replica.Descriptor_.Shard.GetLineage().GetId()
+	if s.lineage != l.GetId() && slices.Contains(l.GetPrepared(), s.replica.ReplicaId) {
+		s.lineage, s.Copy = l.Id, &clusterpb.Copy{Whole: true}
+		s.replica = proto.CloneOf(s.replica)
+		s.replica.Copy = s.Copy
+	}
+	return s
+}
+
 func (s survivor) mayBeWhole() bool              { return s.Copy == nil || s.Copy.Whole }
 func (s survivor) position() leadership.Position { return leadership.PositionOf(s.Copy.GetPosition()) }
 

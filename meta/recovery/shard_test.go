@@ -77,6 +77,53 @@ func TestPlanChoosesCopyOfShard(t *testing.T) {
 	}
 }
 
+// n2 is ahead in the former data, but only n3 has the new data. Neither has seen the switch.
+func TestPlanContinuesWithNewDataOfReplacement(t *testing.T) {
+	for name, c := range map[string]struct {
+		mark, indexed metapb.ReplacementState
+		completed     uint64 // by n3
+		wantNode      uint64
+		want          metapb.ReplacementState
+		wantDoubt     bool
+	}{
+		"the end is unknown":        {desc.Stopped, desc.Stopped, 7, 3, desc.Switched, true},
+		"the index has the switch":  {desc.Stopped, desc.Switched, 7, 3, desc.Switched, false},
+		"the index has the discard": {desc.Stopped, desc.Discarded, 7, 2, desc.Discarded, false},
+		"data of another attempt":   {desc.Stopped, desc.Stopped, 6, 2, desc.Discarded, true},
+		"nothing is complete":       {desc.Preparing, desc.Preparing, 0, 2, desc.Discarded, true},
+	} {
+		d := parse(t, "r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6")
+		d.Shard = &metapb.ShardSettings{Replacement: &metapb.ReplacementMark{Id: 7, State: c.mark}}
+		d.ShardLeader = &metapb.ShardLeader{Epoch: 6, ReplicaId: 1, NodeId: 1}
+		indexed := desc.WithMark(d, &metapb.ReplacementMark{Id: 7, State: c.indexed})
+		if c.indexed == desc.Switched {
+			lineage := &metapb.ShardLineage{Id: 7, FirstEpoch: 7, Prepared: []uint64{1, 3, 4}}
+			indexed = desc.Switch(d, lineage, d.Replicas[0], 60)
+		}
+		surveys := []*clusterpb.Survey{survey(t, 2), survey(t, 3)}
+		for _, s := range surveys {
+			held := &clusterpb.Copy{Whole: true, Position: &metapb.ShardPosition{Epoch: 6, Offset: 100 - s.NodeId}}
+			r := &clusterpb.Replica{Descriptor_: d, ReplicaId: s.NodeId, Copy: held}
+			if s.NodeId == 3 {
+				r.Completed = &metapb.CompletedReplacement{Id: c.completed, History: 60}
+			}
+			s.Replicas, s.Indexed = append(s.Replicas, r), append(s.Indexed, indexed)
+		}
+		plan, err := Plan(surveys, []base.NodeID{1, 4, 5})
+		if err != nil {
+			t.Fatal(err)
+		}
+		step := plan.Steps[0]
+		next := step.Descriptor_
+		installs := slices.Contains(next.Shard.Lineage.GetPrepared(), next.Replicas[0].ReplicaId) &&
+			next.ShardLeader.History == 60
+		if step.NodeId != c.wantNode || step.InDoubt != c.wantDoubt || next.Shard.Replacement.State != c.want ||
+			installs != (c.want == desc.Switched) {
+			t.Errorf("%s: got %v, want %+v", name, step, c)
+		}
+	}
+}
+
 // The index was lost too, or had not listed the shards yet.
 func TestPlanCreatesShardsThatNoSurvivorKnows(t *testing.T) {
 	const byHash = metapb.ShardPartition_SHARD_PARTITION_HASH

@@ -367,3 +367,41 @@ func TestRestoreNeverServesFormerData(t *testing.T) {
 func TestWitnessedRestoreNeverServesFormerData(t *testing.T) {
 	startReplacing(t, true /* witness */).neverServesFormerData()
 }
+
+// recoverInDoubt loses all nodes but db1, which has completed the new data of a restore, and has missed the switch.
+func recoverInDoubt(t *testing.T, choice, wantPlan string) *replacing {
+	c := startReplacing(t, false /* witness */)
+	survivor := c.copies[0]
+	for r := 1; r <= 4; r++ {
+		c.awaitOutput("exit 0", fmt.Sprintf("range move --range r%d --to w1,db1,db2 --wait", r))
+	}
+	c.driveOn(c.procs[0])
+	c.newBackup(c.copies...)
+	id := c.awaitStep(c.begin("restore"), replacement.Switch).OpId
+	survivor.kill()
+	c.awaitEnd(id)
+	c.wantRestored()
+	for _, p := range []*proc{c.procs[0], c.copies[1], c.copies[2]} {
+		p.kill()
+	}
+	survivor.start()
+	<-time.After(10 * time.Second) // a plan is outdated unless the survivor has noticed the outage
+	c.awaitOutput("(?s)FINISHES a restore.*plan was not written.*exit 2",
+		"recover plan "+filepath.Join(t.TempDir(), "plan")+" --lost w1,db2,db3")
+	c.recoverWithout("w1,db2,db3 --in-doubt "+choice, wantPlan)
+	return c
+}
+
+func TestRecoveryFinishesRestoreInDoubt(t *testing.T) {
+	c := recoverInDoubt(t, "finish", "FINISHES a restore")
+	c.wantRestored()
+	c.wantWrites("after the recovery", true)
+	c.awaitOutput(`db1 +orders/\S+ +orders/0`, "shard kept ls") // the former data
+}
+
+func TestRecoveryUndoesRestoreInDoubtIfAsked(t *testing.T) {
+	c := recoverInDoubt(t, "undo", "UNDO a restore")
+	c.acked = []string{"k0"} // from before the restore
+	c.wantNoLoss()
+	c.wantWrites("after the recovery", true)
+}

@@ -48,6 +48,7 @@ func TakeSurvey(
 	if err != nil {
 		return nil, err
 	}
+	addCompleted(s.Replicas, copies)
 	s.Copies = slices.DeleteFunc(copies, func(c *metapb.ShardCopy) bool { return c.KeyspaceId == 0 })
 	s.Keyspaces, err = sysrecords.Keyspaces(ctx, local)
 	if err != nil {
@@ -66,6 +67,19 @@ func TakeSurvey(
 		})
 	}
 	return s, err
+}
+
+// addCompleted marks the replicas whose storage has all of the data of a restore or an upgrade.
+func addCompleted(replicas []*clusterpb.Replica, copies []*metapb.ShardCopy) {
+	completed := map[uint64]*metapb.CompletedReplacement{} // by range
+	for _, c := range copies {
+		if c.Completed != nil {
+			completed[c.RangeId] = c.Completed
+		}
+	}
+	for _, r := range replicas {
+		r.Completed = completed[r.Descriptor_.RangeId]
+	}
 }
 
 // addUnapplied adds the index entries and keyspace records that are in a Raft log but not applied yet, because a

@@ -46,7 +46,7 @@ func (e *registration) reserve(old *metapb.ShardCopy, replica, generation uint64
 	e.registry.owners[c.shardName] = c
 	assert.Debug(old == nil || owner == c || c.group == nil, "a copy has a claim, but does not own its shard")
 	r := &metapb.ShardCopy{RangeId: uint64(c.id), Group: c.groupName, Shard: uint32(c.shard), ReplicaId: replica}
-	r.Lineage, r.Replacement = old.GetLineage(), old.GetReplacement()
+	r.Lineage, r.Replacement, r.Completed = old.GetLineage(), old.GetReplacement(), old.GetCompleted()
 	r.Recovery = old.GetRecovery()
 	r.Stamp, r.RolledBack = old.GetStamp(), old.GetRolledBack()
 	r.MemberId, r.MemberExists = old.GetMemberId(), old.GetMemberExists()

@@ -78,7 +78,21 @@ func (rp *replacer) takeStep(ctx context.Context, req *nodepb.ReplaceRequest) (s
 			step.Source = c.describeReplica(d, replica)
 		}
 	}
-	return storage.Replace(ctx, step)
+	p, err := storage.Replace(ctx, step)
+	if err == nil && r.Step == replacement.Complete {
+		err = rp.recordCompletion(r, p)
+	}
+	return p, err
+}
+
+// recordCompletion stores whether the storage has all of the new data, before the driver learns of it. So a recovery
+// finds that data even if no survivor has seen the switch. The claim is locked.
+func (rp *replacer) recordCompletion(r *metapb.Replacement, p shard.Progress) error {
+	var completed *metapb.CompletedReplacement
+	if p.Done && !p.Skipped && p.Failure == "" {
+		completed = &metapb.CompletedReplacement{Id: r.Id, History: max(r.History, p.History)}
+	}
+	return rp.claim.update(func(r *metapb.ShardCopy) { r.Completed = completed })
 }
 
 // finish takes the last step on the leader. It is done when all voters that are up have caught up, too.
@@ -183,7 +197,7 @@ func (rp *replacer) discardIfEnded(ctx context.Context, d *metapb.RangeDescripto
 	if err != nil {
 		return fmt.Errorf("discard the data of a restore or an upgrade: %s", reasonOf(err))
 	}
-	return rp.claim.update(func(r *metapb.ShardCopy) { r.Replacement = nil })
+	return rp.claim.update(func(r *metapb.ShardCopy) { r.Replacement, r.Completed = nil, nil })
 }
 
 // discardWhileIdle is discardIfEnded for a copy that has no other step to take.
@@ -228,7 +242,7 @@ func (rp *replacer) switchLineage(ctx context.Context, d *metapb.RangeDescriptor
 			r.ReplicaId = replica
 		}
 		if r.Replacement.GetId() == l.Id {
-			r.Replacement = nil
+			r.Replacement, r.Completed = nil, nil
 		}
 	})
 }

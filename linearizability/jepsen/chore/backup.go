@@ -290,6 +290,7 @@ func (d *disaster) makePlan(ctx context.Context) error {
 	c, survivors := d.cluster, cluster.NodesExcept(d.cluster.Len(), d.lost)
 	d.plan = c.NewPath("plan")
 	line := []string{"recover", "plan", d.plan, "--lost", strings.Join(d.lostIDs, ","), "-o", "json"}
+	line = append(line, "--in-doubt", "undo") // the survivors may have missed the end of an earlier chore's restore
 	if c.Config.Topology.Observers > 0 {
 		line = append(line, "--yes-they-are-down", strings.Join(d.lostIDs, ","))
 	}
