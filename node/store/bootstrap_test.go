@@ -1,11 +1,13 @@
 package store
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // batchHook calls a function whenever the store begins a batch.
@@ -48,5 +50,43 @@ func TestLateCreationDoesNotOverlapRightHalf(t *testing.T) {
 	must(t, s.CreateFollowers(first))
 	if !s.Has(firstID) {
 		t.Error("the range was not created")
+	}
+}
+
+// A group with 100,000 shards is created in hundreds of batches, so a batch must not read the state of all replicas.
+func TestCreationReadsNoUnrelatedReplica(t *testing.T) {
+	n := newSplitNode(t, func(engine.Writer) {})
+	n.hibernate(t, leftRange)
+	eng := &snapshotCounter{Engine: n.store.eng}
+	n.store.eng = eng
+	if got := n.store.snapshots.reserveSpans([]*metapb.RangeDescriptor{FirstDescriptor(901, 900, 1)}); len(got) != 1 {
+		t.Errorf("got %d reserved spans, want 1", len(got))
+	}
+	if eng.snapshots > 0 {
+		t.Errorf("got %d reads of hibernated replicas, want 0", eng.snapshots)
+	}
+}
+
+type snapshotCounter struct {
+	engine.Engine
+	snapshots int
+}
+
+func (c *snapshotCounter) NewSnapshot() engine.Snapshot {
+	c.snapshots++
+	return c.Engine.NewSnapshot()
+}
+
+func TestHullsContainAllRanges(t *testing.T) {
+	span := func(keyspace uint64, start, end string) *metapb.RangeDescriptor {
+		return &metapb.RangeDescriptor{KeyspaceId: keyspace, Start: []byte(start), End: []byte(end)}
+	}
+	got := hullsOf([]*metapb.RangeDescriptor{
+		span(1, "m", "p"), span(2, "x", ""), span(1, "c", "d"), span(2, "a", "b"), span(1, "s", "t"),
+		span(3, "k", "l"), span(3, "l", ""),
+	})
+	want := []*metapb.RangeDescriptor{span(1, "c", "t"), span(2, "a", ""), span(3, "k", "")}
+	if !slices.EqualFunc(got, want, desc.SameSpan) {
+		t.Errorf("got %v, want %v", got, want)
 	}
 }

@@ -203,8 +203,8 @@ func (sn *snapshots) reserveSpans(ds []*metapb.RangeDescriptor) []*metapb.RangeD
 	for _, st := range sn.staged {
 		present = append(present, st.desc)
 	}
-	for _, v := range sn.store.Views() {
-		present = append(present, v.Descriptor)
+	for _, hull := range hullsOf(ds) {
+		present = append(present, sn.store.overlapping(hull)...)
 	}
 	for _, d := range ds {
 		if !slices.ContainsFunc(present, func(other *metapb.RangeDescriptor) bool {
@@ -214,6 +214,25 @@ func (sn *snapshots) reserveSpans(ds []*metapb.RangeDescriptor) []*metapb.RangeD
 		}
 	}
 	return sn.creating
+}
+
+// hullsOf returns, for each keyspace, the smallest span that contains the given ranges. The spans have no range ID.
+func hullsOf(ds []*metapb.RangeDescriptor) (hulls []*metapb.RangeDescriptor) {
+	for _, d := range ds {
+		i := slices.IndexFunc(hulls, func(h *metapb.RangeDescriptor) bool { return h.KeyspaceId == d.KeyspaceId })
+		if i < 0 {
+			hulls = append(hulls, &metapb.RangeDescriptor{KeyspaceId: d.KeyspaceId, Start: d.Start, End: d.End})
+			continue
+		}
+		h := hulls[i]
+		if bytes.Compare(d.Start, h.Start) < 0 {
+			h.Start = d.Start
+		}
+		if len(h.End) > 0 && desc.EndAfter(d.End, h.End) {
+			h.End = d.End
+		}
+	}
+	return hulls
 }
 
 func (sn *snapshots) releaseSpans() {
