@@ -9,14 +9,17 @@ import (
 	"github.com/cairndb/cairn/internal/rig"
 )
 
-// applyFSGroup changes the modes below a directory as the kubelet does for a pod's fsGroup. Files of a running server
-// may disappear meanwhile.
+// applyFSGroup changes the modes below a directory as the kubelet does for a pod's fsGroup: each directory after its
+// content. Files of a running server may disappear meanwhile.
 func (m *machine) applyFSGroup(dir string) {
 	m.cluster.Helper()
-	_, err := rig.Output(exec.Command("find", m.Path(dir), "-ignore_readdir_race", "-depth",
-		"-type", "d", "-exec", "sh", "-c", `chmod -f ug+rwx,g+s "$@" || true`, "-", "{}", "+", "-o",
-		"-type", "f", "-exec", "sh", "-c", `chmod -f ug+rw "$@" || true`, "-", "{}", "+"))
-	m.cluster.Must(err)
+	chmod := func(kind, mode string) {
+		_, err := rig.Output(exec.Command("find", m.Path(dir), "-ignore_readdir_race", "-depth",
+			"-type", kind, "-exec", "sh", "-c", `chmod -f "$@" || true`, "-", mode, "{}", "+"))
+		m.cluster.Must(err)
+	}
+	chmod("f", "ug+rw")
+	chmod("d", "ug+rwx,g+s")
 }
 
 // PostgreSQL refuses a data directory, and libpq a key or a password file, to which the group has access.
