@@ -154,6 +154,10 @@ var substitutions = []substitution{
 // Main.
 var programDirs = []string{"cmd/cairn", "examples/shardkv/cmd/shardkv", "linearizability/cmd/probe"}
 
+// ExpensiveFile defines assert.Expensive, which Build turns on unless the file is planted. The path is relative to the
+// root of the module.
+const ExpensiveFile = "internal/assert/expensive_off.go"
+
 // sources contains the text of changed files, by absolute path.
 type sources map[string]string
 
@@ -182,7 +186,8 @@ func Build(ctx context.Context, root, dir string, planted map[string]string, arg
 		return err
 	}
 	files := sources(program.Sources)
-	if err := errors.Join(files.patchGo(version, filepath.Join(goroot, "src")), files.patchPrograms(root)); err != nil {
+	err = errors.Join(files.patchGo(version, filepath.Join(goroot, "src")), files.patchPrograms(root, planted))
+	if err != nil {
 		return err
 	}
 	overlay, err := mutants.WriteOverlay(filepath.Join(dir, "overlay"), files)
@@ -217,7 +222,8 @@ func (s sources) patchGo(version, src string) error {
 }
 
 // patchPrograms makes the commands importable, gives each process its own arguments, and turns all assertions on.
-func (s sources) patchPrograms(root string) error {
+// A planted ExpensiveFile stays as it is.
+func (s sources) patchPrograms(root string, planted map[string]string) error {
 	s[filepath.Join(root, "linearizability", "virtual", "patched.go")] = templateText("virtual")
 	var errs []error
 	for _, dir := range programDirs {
@@ -233,8 +239,9 @@ func processArgs([]string) []string { return syscall.Sim.Args() }
 	start := filepath.Join(root, "cmd", "cairn", "internal", "start", "*.go")
 	errs = append(errs, s.substitute(start, "os.Args", "syscall.Sim.Args()"))
 	// The build tag would also turn on the checks of Pebble, which depend on the garbage collector.
-	expensive := filepath.Join(root, "internal", "assert", "expensive_off.go")
-	errs = append(errs, s.substitute(expensive, "Expensive = false", "Expensive = true"))
+	if expensive := filepath.Join(root, ExpensiveFile); planted[expensive] == "" {
+		errs = append(errs, s.substitute(expensive, "Expensive = false", "Expensive = true"))
+	}
 	return errors.Join(errs...)
 }
 

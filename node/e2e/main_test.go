@@ -104,7 +104,11 @@ func runInRealTime(m *testing.M) (code int, err error) {
 
 // runInVirtualTime runs the selected test as the first process of a simulation, which writes its log to descriptor 3.
 func runInVirtualTime(m *testing.M) (code int, err error) {
-	go virtual.EnforceLimits(int64(1+*scaleNodes/10) + int64(sysOutage.Minutes()/10) + int64(endurance.Hours()/2))
+	size := 1 + *scaleNodes/10 + *manyShards/2000
+	go virtual.EnforceLimits(int64(size) + int64(sysOutage.Minutes()/10) + int64(endurance.Hours()/2))
+	if measuresManyShards() {
+		go sampleCPU()
+	}
 	err = virtual.Run(*seed, os.NewFile(3, "log"), func(w *virtual.World) {
 		w.Calm()
 		world, binary = w, filepath.Join(virtual.BinDir, "cairn")
@@ -128,6 +132,9 @@ func TestInVirtualTime(t *testing.T) {
 	dir := t.TempDir()
 	tests := filepath.Join(dir, "e2e.test")
 	changed := enduranceSources(t, root)
+	if measuresManyShards() {
+		changed = withoutExpensiveChecks(t, root)
+	}
 	mustDo(t, virtual.Build(t.Context(), root, dir, changed, "test", "-c", "-vet=off", "-o", tests, "./node/e2e"))
 	names, err := exec.Command(os.Args[0], "-test.list", "^Test").Output()
 	mustDo(t, err)
@@ -143,7 +150,7 @@ func TestInVirtualTime(t *testing.T) {
 			defer log.Close()
 			args := []string{"-test.v", "-test.run", "^" + name + "$", fmt.Sprint("-seed=", *seed)}
 			args = append(args, fmt.Sprint("-nodes=", *scaleNodes), fmt.Sprint("-sys-outage=", *sysOutage))
-			args = append(args, fmt.Sprint("-endurance=", *endurance))
+			args = append(args, fmt.Sprint("-endurance=", *endurance), fmt.Sprint("-shards=", *manyShards))
 			cmd := exec.CommandContext(t.Context(), tests, args...)
 			cmd.Env, cmd.ExtraFiles = virtual.Environ(), []*os.File{log}
 			out, err := cmd.CombinedOutput()
