@@ -9,17 +9,20 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// A node that joined early may have cached a descriptor of sys that lists only the first node, which then restarts.
-func TestEarlyDescriptorOfSysIsRefreshedAtOnce(t *testing.T) {
+// A node that joined early may have cached a descriptor that lists only the first node, which then fails.
+func TestEarlyDescriptorOfFirstRangeIsRefreshedAtOnce(t *testing.T) {
 	for text, want := range map[string]bool{
 		"r9 sys [-∞, +∞) gen 1: 1@n1 next 2":           true,
+		"r9 meta [-∞, +∞) gen 1: 1@n1 next 2":          true,
+		"r9 default [-∞, +∞) gen 1: 1@n1 next 2":       true,
+		"r9 ks100 [-∞, +∞) gen 1: 1@n1 next 2":         false,
 		"r9 sys [-∞, +∞) gen 5: 1@n1 2@n2 3@n3 next 4": false,
 	} {
 		d, err := desctest.Parse(text)
 		if err != nil {
 			t.Fatal(err)
 		}
-		cache, q := route.NewCache(10), route.Request{Keyspace: base.KeyspaceSys}
+		cache, q := route.NewCache(10), route.Request{Keyspace: base.KeyspaceID(d.KeyspaceId)}
 		cache.Put(d)
 		refreshes := func() bool {
 			q.Node(cache.ByID(9), route.LocalReplica{Node: 7})
