@@ -43,7 +43,8 @@ func TestShardOfUnknownSizeReservesFullSlot(t *testing.T) {
 	for bytes, want := range map[uint64]int{0: 2, 1000: 2 * scheduler.ReserveSmallShare} {
 		r, granted := scheduler.NewReservations(), 0
 		for id := uint64(1); id <= 20; id++ {
-			req := &kvpb.ReserveRequest{Scheduler: 1, Seq: id, RangeId: id, Group: "db", Bytes: bytes, TimeoutMicros: 1e6}
+			req := &kvpb.ReserveRequest{Scheduler: 1, Seq: id, RangeId: id, TimeoutMicros: 1e6}
+			req.Group, req.Bytes = "db", bytes
 			if r.Reserve(req, scheduler.Capacity{Moves: 2}, base.Instant(time.Second)).Granted {
 				granted++
 			}

@@ -137,6 +137,7 @@ func TestReadIsRepeatedWhenStreamBreaks(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	n := c.Nodes[2]
 	put(t, c, n, base.KeyspaceDefault, "a", "1")
+	n.Learn(routertest.RangeOn(base.RangeDefault, 9, 1, 3, 4)) // a single replica would also be looked up in the index
 	before := c.Requests(read)
 	lost := loseRequests(c, read)
 	go func() {

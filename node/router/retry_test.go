@@ -130,7 +130,7 @@ func TestElectionDoesNotOverloadIndex(t *testing.T) {
 	t.Parallel()
 	c := routertest.New(t, 2, nil)
 	n := c.Nodes[2]
-	known := routertest.RangeOn(base.RangeDefault, 9, 3, 4)
+	known := routertest.RangeOn(base.RangeDefault, 9, 3, 4, 5) // fewer replicas would be looked up at once
 	n.Learn(known)
 	ctx, cancel := context.WithTimeout(t.Context(), route.RefreshAfter*5/4)
 	defer cancel()
