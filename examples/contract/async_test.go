@@ -136,6 +136,9 @@ func TestFailedHandOverKeepsUnreplicatedWrites(t *testing.T) {
 	defer cancel()
 	f := d.storages[leader]
 	epoch := f.with(nil).latest.Epoch
+	d.await("the followers have caught up", func() bool { // the leader's first Confirm waits for that
+		return d.position(followers[0]) == d.position(leader) && d.position(followers[1]) == d.position(leader)
+	})
 	d.detach(followers[0])
 	d.detach(followers[1])
 	d.put("second")

@@ -145,6 +145,7 @@ func TestCopyingShowsProgressAndYieldsToSlowClients(t *testing.T) {
 			return source.with(nil).rates.Send == mib<<20 && receiver.with(nil).rates.Receive == mib<<20
 		})
 	}
+	awaitLimit(8) // both have measured their normal latency; before that, they count as idle and have no limit
 	d.move(leader, followers[0], spares[0])
 	d.awaitWhy("sent 70 of 100 MiB")
 	for _, end := range []*faulty{source, receiver} {
