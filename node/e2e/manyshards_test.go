@@ -41,7 +41,7 @@ func sampleCPU() {
 	}
 }
 
-// This test is also the measurement of 100,000 shards in docs/explanation/performance.md. Virtual time shows the waits
+// With the flag -shards, this test is a measurement for docs/explanation/performance.md. Virtual time shows the waits
 // for disks, links and timers. The CPU time is that of all six nodes and the clients.
 func TestStatusAndFailoverWithManyShards(t *testing.T) {
 	needMachines(t)
