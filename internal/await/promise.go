@@ -35,6 +35,7 @@ func (w *Shards) Kept(ctx context.Context, name string, limit time.Duration) err
 		if code := status.Code(err); code == codes.PermissionDenied || code == codes.Unauthenticated {
 			return false, err
 		} else if err != nil {
+			doubtedSince = time.Now()
 			return false, Retryable(err)
 		}
 		promises := slices.DeleteFunc(resp.GetDiagnosis().GetPromises(), func(p *clusterpb.Promise) bool {

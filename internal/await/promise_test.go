@@ -7,22 +7,28 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 )
 
 // faultyCopy is a cluster in which a copy of the group db reports a fault from the start until warnsFor. The promise is
-// broken from brokenFrom until brokenUntil.
+// broken from brokenFrom until brokenUntil, and the cluster does not answer until silentFor.
 type faultyCopy struct {
 	clusterpb.ClusterClient
 	start                             time.Time
 	warnsFor, brokenFrom, brokenUntil time.Duration
+	silentFor                         time.Duration
 }
 
 func (c faultyCopy) Status(
 	context.Context, *clusterpb.StatusRequest, ...grpc.CallOption,
 ) (*clusterpb.StatusResponse, error) {
 	now := time.Since(c.start)
+	if now < c.silentFor {
+		return nil, status.Error(codes.Unavailable, "no answer")
+	}
 	d := &clusterpb.Diagnosis{Promises: []*clusterpb.Promise{
 		{Keyspace: "db", Kept: now < c.brokenFrom || now >= c.brokenUntil},
 		{Keyspace: "other", Kept: true},
@@ -46,6 +52,10 @@ func TestKeptDoesNotRelyOnExcusedFault(t *testing.T) {
 		"short fault":          {cluster: faultyCopy{warnsFor: 2 * time.Second}, want: 2 * time.Second},
 		"harmless warning":     {cluster: faultyCopy{warnsFor: time.Hour}, want: excusePeriod},
 		"fault of other group": {cluster: faultyCopy{warnsFor: time.Hour}, group: "other", want: 0},
+		"warning after a silence": {
+			cluster: faultyCopy{warnsFor: time.Hour, silentFor: 4 * time.Second},
+			want:    4*time.Second + excusePeriod - promiseInterval,
+		},
 		"lost copy": {
 			cluster: faultyCopy{warnsFor: time.Minute, brokenFrom: 8 * time.Second, brokenUntil: time.Minute},
 			want:    time.Minute,
