@@ -16,8 +16,8 @@ import (
 
 // This file lets a member join although another one is frozen.
 //
-// Before etcd 3.4 creates the log of a new member, it asks all members for their versions, without a timeout. So it
-// waits forever for a suspended process, whose port still accepts connections. An etcd that has a log does not ask. The
+// Before etcd 3.4 creates the log of a new member, it asks all members for their versions, without a timeout. So a
+// suspended process, whose port still accepts connections, blocks the start. An etcd that has a log does not ask. The
 // agent therefore creates the empty log, and etcd continues as if it had crashed just after that step.
 
 // createLogIfPeerIsFrozen creates the log of a member that the cluster has added, if another member is frozen.
