@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/examples/shardkv"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/agent"
 )
@@ -28,6 +29,8 @@ type backedUp struct {
 	backups   []shard.Backup
 	archive   shard.Archive
 	listError error
+	// listDelays has the time for which each node reads the repository.
+	listDelays map[*proc]time.Duration
 
 	archivedRows []uint64   // of a drill
 	drillFault   drillFault // may be nil
@@ -58,7 +61,16 @@ func (db archivingDB) BackUp(ctx context.Context, _ shard.ID, _ shard.Epoch, inc
 	}
 }
 
-func (db archivingDB) ListBackups(context.Context, shard.ID) (all []shard.Backup, err error) {
+func (db archivingDB) ListBackups(ctx context.Context, _ shard.ID) (all []shard.Backup, err error) {
+	var delay time.Duration
+	db.cluster.locked(func() { delay = db.cluster.listDelays[db.node] })
+	if delay > 0 {
+		select {
+		case <-time.After(delay):
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
 	db.cluster.locked(func() { all, err = slices.Clone(db.cluster.backups), db.cluster.listError })
 	return all, err
 }
@@ -268,6 +280,26 @@ func TestScheduledBackupsWaitForRestore(t *testing.T) {
 	}
 	c.wantOutput("exit 0", "op cancel 1")
 	c.awaitAttempt()
+}
+
+func TestBackupsOfSlowRepositoryAreListed(t *testing.T) {
+	c := startBackedUp(t, 3, "")
+	c.wantOutput("exit 0", "policy set --keyspace orders leaders=+zone=z1")
+	c.awaitOutput("led +db1", "shard ls orders")
+	const slow = 3 * base.RequestTimeout
+	c.locked(func() {
+		c.backups = []shard.Backup{{Name: "b1", Started: time.Now(), Finished: time.Now()}}
+		c.listDelays = map[*proc]time.Duration{c.procs[0]: slow, c.procs[1]: slow, c.procs[2]: slow}
+	})
+	c.wantOutput("(?s)b1.*exit 0", "shard backup ls orders/0")
+	c.wantOutput("exit 0", "shard backup create orders/0 --dry-run")
+
+	// A leader whose mount hangs does not hide the backups.
+	c.locked(func() { c.listDelays = map[*proc]time.Duration{c.procs[0]: time.Hour} })
+	c.wantOutput("(?s)b1.*exit 0", "shard backup ls orders/0")
+
+	c.locked(func() { c.listDelays[c.procs[1]], c.listDelays[c.procs[2]] = time.Hour, time.Hour })
+	c.wantOutput("(?s)db1 cannot read the repository.*exit 1", "shard backup ls orders/0")
 }
 
 func TestProblemsOfBackupsAreReported(t *testing.T) {

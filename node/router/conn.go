@@ -26,14 +26,20 @@ func (r *Router) OnLeader(
 	ctx context.Context, ks base.KeyspaceID, key []byte, call func(context.Context, Leader) error,
 ) error {
 	return r.withRetries(ctx, ks, key, func(to target) error {
-		return call(ctx, Leader{to.desc, to.node, nodeConn{r.peers.Conn(to.node), r, to.node, to.id}})
+		conn := nodeConn{r.peers.Conn(to.node), r, to.node, to.id, base.RequestTimeout}
+		return call(ctx, Leader{to.desc, to.node, conn})
 	})
 }
 
 // Conn returns a connection for repeatable unary calls to a node. A call that the node does not answer fails with a
 // *base.NotLeader, and so does every call as soon as the node is known to be silent.
 func (r *Router) Conn(node base.NodeID) grpc.ClientConnInterface {
-	return nodeConn{r.peers.Conn(node), r, node, noRange}
+	return r.ConnWithTimeout(node, base.RequestTimeout)
+}
+
+// ConnWithTimeout is like Conn, for calls that may take longer than base.RequestTimeout at a node that is healthy.
+func (r *Router) ConnWithTimeout(node base.NodeID, timeout time.Duration) grpc.ClientConnInterface {
+	return nodeConn{r.peers.Conn(node), r, node, noRange, timeout}
 }
 
 // nodeConn is a connection that cancels a call when its node falls silent or stops leading the range, so that the
@@ -42,12 +48,13 @@ type nodeConn struct {
 	grpc.ClientConnInterface
 	router  *Router
 	node    base.NodeID
-	rangeID base.RangeID // the range that the node is expected to lead; 0 if there is none
+	rangeID base.RangeID  // the range that the node is expected to lead; 0 if there is none
+	timeout time.Duration // of each call
 }
 
 // Invoke implements grpc.ClientConnInterface.
 func (c nodeConn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, base.RequestTimeout, &base.NotLeader{Range: c.rangeID})
+	ctx, cancel := context.WithTimeoutCause(ctx, c.timeout, &base.NotLeader{Range: c.rangeID})
 	defer cancel()
 	if c.node == c.router.cfg.Node {
 		return c.ClientConnInterface.Invoke(ctx, method, args, reply, opts...)

@@ -243,7 +243,7 @@ func (bk *backups) readRepository(ctx context.Context) (string, error) {
 	}
 	all, err := c.group.monitor.read(ctx, c.shard)
 	if err != nil {
-		return "", err
+		return "", fmt.Errorf("the database does not report its copy: %s", reasonOf(err))
 	}
 	if _, ok := c.group.database().(shard.Archiver); !ok || len(all) == 0 || repositoryOf(&all[0]) == "" {
 		return "", errNoRepository

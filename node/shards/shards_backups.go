@@ -1,11 +1,11 @@
 package shards
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -42,7 +42,11 @@ func (s *Shards) RequestBackup(
 		return nil, refuse(fmt.Sprint("has no repository for backups on ", base.NodeID(st.Copies[i].NodeId)),
 			configureRepository)
 	}
-	leader := nodepb.NewShardsClient(s.host.router.Conn(base.NodeID(st.Copies[i].NodeId)))
+	timeout := base.RequestTimeout
+	if req.DryRun {
+		timeout = listingTimeout(ctx)
+	}
+	leader := nodepb.NewShardsClient(s.host.router.ConnWithTimeout(base.NodeID(st.Copies[i].NodeId), timeout))
 	resp, err := leader.BackUp(ctx, &nodepb.BackUpRequest{RangeId: st.Descriptor_.RangeId, Request: req})
 	return resp.GetResponse(), err
 }
@@ -56,41 +60,86 @@ func (s *Shards) BackUp(ctx context.Context, req *nodepb.BackUpRequest) (*nodepb
 	return c.backups.request(ctx, req.Request)
 }
 
-// FindBackups returns the backups of a shard, oldest first. It asks the leader, or else the other copies in turn.
+// FindBackups returns the backups of a shard, oldest first. It asks the leader first. It also asks the next copy
+// whenever one has failed, or has not answered within base.RequestTimeout, and returns the first listing that arrives.
+// So a repository may be slow, and one mount that hangs does not hide the backups.
 func (s *Shards) FindBackups(ctx context.Context, st *clusterpb.ShardStatus) ([]*metapb.ShardBackup, error) {
-	copies := st.Copies
-	if i := slices.IndexFunc(copies, (*clusterpb.CopyStatus).GetServes); i >= 0 {
-		copies = slices.Concat(copies[i:], copies[:i])
-	}
-	var failure string
-	for _, c := range copies {
-		if c.Archive.GetRepository() == "" {
-			continue
-		}
-		node := base.NodeID(c.NodeId)
-		req := &nodepb.ListBackupsRequest{RangeId: st.Descriptor_.RangeId}
-		resp, err := nodepb.NewShardsClient(s.host.router.Conn(node)).ListBackups(ctx, req)
-		if err == nil {
-			backup.Sort(resp.Backups)
-			return resp.Backups, nil
-		}
-		if _, timedOut := errors.AsType[*base.NotLeader](err); timedOut {
-			err = noAnswer(base.RequestTimeout)
-		}
-		failure = cmp.Or(failure, fmt.Sprintf("%s cannot read the repository: %s", node, reasonOf(err)))
-	}
-	if failure != "" {
+	nodes := nodesWithRepository(st)
+	if len(nodes) == 0 {
 		return nil, &base.Refused{
 			For:     base.RefusedState,
-			Reason:  failure,
-			Instead: "check the repository from that node",
+			Reason:  "no reachable copy has a repository for backups",
+			Instead: configureRepository,
+		}
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	listings := make(chan backupListing, len(nodes))
+	var failures []error
+	for unasked := nodes; len(failures) < len(nodes); {
+		var askNext <-chan time.Time
+		if len(unasked) > 0 {
+			node := unasked[0]
+			unasked = unasked[1:]
+			go func() { listings <- s.listBackupsOn(ctx, node, st.Descriptor_.RangeId) }()
+			askNext = time.After(base.RequestTimeout)
+		}
+		select {
+		case <-askNext:
+		case l := <-listings:
+			if l.err == nil {
+				return l.backups, nil
+			}
+			failures = append(failures, l.err)
 		}
 	}
 	return nil, &base.Refused{
 		For:     base.RefusedState,
-		Reason:  "no reachable copy has a repository for backups",
-		Instead: configureRepository,
+		Reason:  failures[0].Error(),
+		Instead: "check the repository from that node",
 	}
+}
+
+// nodesWithRepository returns the nodes whose copies of a shard report a repository, beginning with the leader.
+func nodesWithRepository(st *clusterpb.ShardStatus) (nodes []base.NodeID) {
+	copies := st.Copies
+	if i := slices.IndexFunc(copies, (*clusterpb.CopyStatus).GetServes); i >= 0 {
+		copies = slices.Concat(copies[i:], copies[:i])
+	}
+	for _, c := range copies {
+		if c.Archive.GetRepository() != "" {
+			nodes = append(nodes, base.NodeID(c.NodeId))
+		}
+	}
+	return nodes
+}
+
+// backupListing is the answer of one node to FindBackups.
+type backupListing struct {
+	backups []*metapb.ShardBackup
+	err     error
+}
+
+func (s *Shards) listBackupsOn(ctx context.Context, node base.NodeID, rangeID uint64) backupListing {
+	client := nodepb.NewShardsClient(s.host.router.ConnWithTimeout(node, listingTimeout(ctx)))
+	resp, err := client.ListBackups(ctx, &nodepb.ListBackupsRequest{RangeId: rangeID})
+	if _, isSilent := errors.AsType[*base.NotLeader](err); isSilent {
+		err = errors.New("no answer")
+	}
+	if err != nil {
+		return backupListing{err: fmt.Errorf("%s cannot read the repository: %s", node, reasonOf(err))}
+	}
+	backup.Sort(resp.Backups)
+	return backupListing{backups: resp.Backups}
+}
+
+// listingTimeout returns the limit of a call that reads a repository for a client. It ends before the client's
+// deadline, so that the client learns which node has not answered.
+func listingTimeout(ctx context.Context) time.Duration {
+	if deadline, ok := ctx.Deadline(); ok {
+		return min(listBackupsTimeout, time.Until(deadline)*9/10)
+	}
+	return listBackupsTimeout
 }
 
 // ListBackups implements nodepb.ShardsServer.
