@@ -117,7 +117,8 @@ func (x *ReadClockResponse) GetAgreedUnixMicros() int64 {
 type CreateReplicasRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace      *metapb.KeyspaceRecord `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	FirstShard    uint32                 `protobuf:"varint,2,opt,name=first_shard,json=firstShard,proto3" json:"first_shard,omitempty"` // of a shard group: create up to 1,000 shards, starting with this one
+	FirstShard    uint32                 `protobuf:"varint,2,opt,name=first_shard,json=firstShard,proto3" json:"first_shard,omitempty"`    // of a shard group: create up to 1,000 shards, starting with this one
+	AsFollowers   bool                   `protobuf:"varint,3,opt,name=as_followers,json=asFollowers,proto3" json:"as_followers,omitempty"` // the replicas do not campaign until a request without this field, or an election timeout
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -164,6 +165,13 @@ func (x *CreateReplicasRequest) GetFirstShard() uint32 {
 		return x.FirstShard
 	}
 	return 0
+}
+
+func (x *CreateReplicasRequest) GetAsFollowers() bool {
+	if x != nil {
+		return x.AsFollowers
+	}
+	return false
 }
 
 type CreateReplicasResponse struct {
@@ -3058,11 +3066,12 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\x11ReadClockResponse\x12\x1f\n" +
 	"\vunix_micros\x18\x01 \x01(\x03R\n" +
 	"unixMicros\x12,\n" +
-	"\x12agreed_unix_micros\x18\x02 \x01(\x03R\x10agreedUnixMicros\"s\n" +
+	"\x12agreed_unix_micros\x18\x02 \x01(\x03R\x10agreedUnixMicros\"\x96\x01\n" +
 	"\x15CreateReplicasRequest\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\bkeyspace\x12\x1f\n" +
 	"\vfirst_shard\x18\x02 \x01(\rR\n" +
-	"firstShard\"\x18\n" +
+	"firstShard\x12!\n" +
+	"\fas_followers\x18\x03 \x01(\bR\vasFollowers\"\x18\n" +
 	"\x16CreateReplicasResponse\"V\n" +
 	"\x14RemoveReplicaRequest\x12>\n" +
 	"\n" +

@@ -21,11 +21,8 @@ type cluster struct{ *router.Router }
 var _ Cluster = cluster{}
 
 // CreateReplicas implements Cluster.
-func (c cluster) CreateReplicas(ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int) error {
-	_, err := nodepb.NewRangesClient(c.Conn(node)).CreateReplicas(ctx, &nodepb.CreateReplicasRequest{
-		Keyspace:   rec,
-		FirstShard: uint32(first),
-	})
+func (c cluster) CreateReplicas(ctx context.Context, node base.NodeID, req *nodepb.CreateReplicasRequest) error {
+	_, err := nodepb.NewRangesClient(c.Conn(node)).CreateReplicas(ctx, req)
 	return err
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -77,17 +78,18 @@ var errPending = errors.New("no answer yet")
 // placeReplicas creates the replicas of initialRanges, and returns when a majority of each range exists. It waits for
 // the slower nodes for another majorityGrace, because the leader would have to send a snapshot for each missing
 // replica.
-func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecord, first int) error {
+func (m *Keyspaces) placeReplicas(ctx context.Context, req *nodepb.CreateReplicasRequest) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	ranges, latest, answers := initialRanges(rec, first), map[base.NodeID]error{}, make(chan nodeAnswer)
+	ranges := initialRanges(req.Keyspace, int(req.FirstShard))
+	latest, answers := map[base.NodeID]error{}, make(chan nodeAnswer)
 	for _, d := range ranges {
 		for _, r := range d.Replicas {
 			latest[base.NodeID(r.NodeId)] = errPending
 		}
 	}
 	for node := range latest {
-		go m.createReplicasOn(ctx, node, rec, first, answers)
+		go m.createReplicasOn(ctx, node, req, answers)
 	}
 	allHaveQuorum := func(counts func(error) bool) bool {
 		return !slices.ContainsFunc(ranges, func(d *metapb.RangeDescriptor) bool {
@@ -119,10 +121,10 @@ func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecor
 // createReplicasOn asks a node to create its replicas, and sends the result of each attempt to the channel. It asks
 // again while the node cannot be reached, because it may have just joined.
 func (m *Keyspaces) createReplicasOn(
-	ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int, answers chan<- nodeAnswer,
+	ctx context.Context, node base.NodeID, req *nodepb.CreateReplicasRequest, answers chan<- nodeAnswer,
 ) {
 	for {
-		err := m.cfg.Cluster.CreateReplicas(ctx, node, rec, first)
+		err := m.cfg.Cluster.CreateReplicas(ctx, node, req)
 		select {
 		case answers <- nodeAnswer{node, err}:
 		case <-ctx.Done():

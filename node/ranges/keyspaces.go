@@ -18,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/recovery"
@@ -31,7 +32,7 @@ type Cluster interface {
 	sysrecords.KV
 	// CreateReplicas creates a node's replicas of initialRanges. RemoveReplica deletes a node's replica of a dropped
 	// range. Both are idempotent.
-	CreateReplicas(ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int) error
+	CreateReplicas(ctx context.Context, node base.NodeID, req *nodepb.CreateReplicasRequest) error
 	RemoveReplica(ctx context.Context, node base.NodeID, d *metapb.RangeDescriptor) error
 	// Descriptor returns the range that holds key, from a replica that has applied all committed entries.
 	Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error)
@@ -130,9 +131,19 @@ func (m *Keyspaces) activate(ctx context.Context, rec *storedKeyspace) (_ *metap
 }
 
 // createRanges creates the first ranges of a keyspace, and waits until they are usable.
+//
+// A node that hears from a leader before it has created its replica needs a snapshot. Hundreds of those would make it
+// late for every further batch. So if there are several batches, each one campaigns only when all nodes have it.
 func (m *Keyspaces) createRanges(ctx context.Context, rec *metapb.KeyspaceRecord) error {
 	for first := 0; first < rangeCount(rec); first += createBatch {
-		if err := m.placeReplicas(ctx, rec, first); err != nil {
+		if rangeCount(rec) > createBatch {
+			followers := &nodepb.CreateReplicasRequest{Keyspace: rec, FirstShard: uint32(first), AsFollowers: true}
+			if err := m.placeReplicas(ctx, followers); err != nil {
+				return err
+			}
+		}
+		candidates := &nodepb.CreateReplicasRequest{Keyspace: rec, FirstShard: uint32(first)}
+		if err := m.placeReplicas(ctx, candidates); err != nil {
 			return err
 		}
 		if err := m.awaitRanges(ctx, rec, first); err != nil {

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -20,6 +21,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -122,13 +124,13 @@ func (f *fakeCluster) Write(_ context.Context, ks base.KeyspaceID, _ []byte, cmd
 }
 
 // CreateReplicas implements Cluster. It also publishes the ranges, as their leaders would.
-func (f *fakeCluster) CreateReplicas(_ context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int) error {
+func (f *fakeCluster) CreateReplicas(_ context.Context, node base.NodeID, req *nodepb.CreateReplicasRequest) error {
 	if err := f.step(); err != nil {
 		return err
 	}
 	defer f.mu.Unlock()
-	for _, d := range initialRanges(rec, first) {
-		if desc.ReplicaOn(d, node) == nil {
+	for _, d := range initialRanges(req.Keyspace, int(req.FirstShard)) {
+		if desc.ReplicaOn(d, node) == nil || req.AsFollowers { // only a leader publishes its range
 			continue
 		}
 		f.created[base.RangeID(d.RangeId)] = append(f.created[base.RangeID(d.RangeId)], node)
@@ -162,9 +164,9 @@ type overtakenCluster struct {
 	overtake func()
 }
 
-func (o overtakenCluster) CreateReplicas(ctx context.Context, _ base.NodeID, rec *metapb.KeyspaceRecord, _ int) error {
+func (o overtakenCluster) CreateReplicas(ctx context.Context, _ base.NodeID, req *nodepb.CreateReplicasRequest) error {
 	o.overtake()
-	return o.keyspaces(3).CheckCreating(ctx, rec)
+	return o.keyspaces(3).CheckCreating(ctx, req.Keyspace)
 }
 
 func TestOvertakenCreationSucceeds(t *testing.T) {
@@ -565,14 +567,12 @@ type stalledNode struct {
 	node base.NodeID
 }
 
-func (c stalledNode) CreateReplicas(
-	ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int,
-) error {
+func (c stalledNode) CreateReplicas(ctx context.Context, node base.NodeID, req *nodepb.CreateReplicasRequest) error {
 	if node == c.node {
 		<-ctx.Done()
 		return ctx.Err()
 	}
-	return c.fakeCluster.CreateReplicas(ctx, node, rec, first)
+	return c.fakeCluster.CreateReplicas(ctx, node, req)
 }
 
 func (c stalledNode) RemoveReplica(ctx context.Context, node base.NodeID, d *metapb.RangeDescriptor) error {
@@ -604,6 +604,37 @@ func TestCreateAndDropDoNotWaitForStalledNode(t *testing.T) {
 			}
 		})
 	}
+}
+
+// lateNode is a cluster in which node 2 needs half of majorityGrace to create a batch of replicas.
+type lateNode struct {
+	*fakeCluster
+	t          *testing.T
+	hasCreated sync.Map // its keys are the first shards of the batches
+}
+
+func (c *lateNode) CreateReplicas(ctx context.Context, node base.NodeID, req *nodepb.CreateReplicasRequest) error {
+	_, hasCreated := c.hasCreated.Load(req.FirstShard)
+	switch {
+	case hasCreated:
+	case node == 2:
+		<-time.After(majorityGrace / 2)
+		c.hasCreated.Store(req.FirstShard, true)
+	case !req.AsFollowers:
+		c.t.Errorf("%s campaigns for shard %d and the following ones before n2 has them", node, req.FirstShard)
+	}
+	return c.fakeCluster.CreateReplicas(ctx, node, req)
+}
+
+func TestLargeGroupCampaignsAfterLateNodeHasItsReplicas(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeCluster()
+		m := f.keyspaces(3)
+		m.cfg.Cluster = &lateNode{fakeCluster: f, t: t}
+		group := &metapb.ShardGroup{Shards: createBatch + 1}
+		_, err := m.Create(t.Context(), &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: group})
+		must(t, err)
+	})
 }
 
 // nodesDown is a cluster in which the nodes from first on do not remove their replicas.
@@ -641,7 +672,7 @@ type publishesLate struct {
 }
 
 func (c *publishesLate) RemoveReplica(ctx context.Context, node base.NodeID, d *metapb.RangeDescriptor) (err error) {
-	c.once.Do(func() { err = c.CreateReplicas(ctx, node, c.rec, 0) })
+	c.once.Do(func() { err = c.CreateReplicas(ctx, node, &nodepb.CreateReplicasRequest{Keyspace: c.rec}) })
 	return errors.Join(err, c.fakeCluster.RemoveReplica(ctx, node, d))
 }
 

@@ -35,7 +35,7 @@ func (c *Controller) CreateReplicas(
 	here := slices.DeleteFunc(initialRanges(req.Keyspace, int(req.FirstShard)), func(d *metapb.RangeDescriptor) bool {
 		return desc.ReplicaOn(d, c.cfg.Node) == nil
 	})
-	if draining {
+	if draining || req.AsFollowers {
 		return &nodepb.CreateReplicasResponse{}, c.store.CreateFollowers(here...)
 	}
 	return &nodepb.CreateReplicasResponse{}, c.store.CreateReplicas(here...)

@@ -67,7 +67,8 @@ func WriteReplica(w engine.Writer, d *metapb.RangeDescriptor, replica base.Repli
 }
 
 // CreateReplicas creates this node's replicas of new ranges in a running store. Every node in a descriptor must do the
-// same. It is idempotent: it neither changes an existing replica nor restores a destroyed one.
+// same. It is idempotent: it neither changes an existing replica nor restores a destroyed one. Replicas from
+// CreateFollowers campaign like new ones, unless they know a leader.
 func (s *Store) CreateReplicas(ds ...*metapb.RangeDescriptor) error {
 	return s.createReplicas(ds, true /* mayCampaign */)
 }
@@ -78,26 +79,36 @@ func (s *Store) CreateFollowers(ds ...*metapb.RangeDescriptor) error {
 }
 
 func (s *Store) createReplicas(ds []*metapb.RangeDescriptor, mayCampaign bool) error {
-	var created []*metapb.RangeDescriptor
+	isCreated := map[uint64]bool{}
 	// Start the replicas only after all are written. Earlier elections would slow down the remaining batches, and their
 	// messages would reach other nodes that have not created their replicas yet.
 	defer func() {
-		for _, d := range created {
+		for _, d := range ds {
 			id := base.RangeID(d.RangeId)
 			// If there are many ranges, only the first replica of each campaigns. First replicas are spread evenly over
 			// the nodes, so the leaders will be too.
-			campaign := len(ds) == 1 || base.NodeID(d.Replicas[0].NodeId) == s.node
-			s.sendAdmin(id, raftgroup.Admin{Range: id, Initialized: true, Campaign: mayCampaign && campaign})
+			campaign := mayCampaign && (len(ds) == 1 || base.NodeID(d.Replicas[0].NodeId) == s.node)
+			if isCreated[d.RangeId] || campaign && s.isUnused(id) {
+				s.sendAdmin(id, raftgroup.Admin{Range: id, Initialized: true, Campaign: campaign})
+			}
 		}
 	}()
 	for batch := range slices.Chunk(ds, createBatch) {
 		written, err := s.writeNewReplicas(batch)
-		created = append(created, written...)
+		for _, d := range written {
+			isCreated[d.RangeId] = true
+		}
 		if err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// isUnused reports whether the store has a replica that has applied nothing since its creation.
+func (s *Store) isUnused(id base.RangeID) bool {
+	view := s.View(id)
+	return view != nil && view.AppliedIndex == apply.InitialIndex
 }
 
 // writeNewReplicas writes and loads the replicas that never existed here, and returns their descriptors.

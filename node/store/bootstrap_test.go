@@ -8,6 +8,7 @@ import (
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/raftgroup"
 )
 
 // batchHook calls a function whenever the store begins a batch.
@@ -50,6 +51,24 @@ func TestLateCreationDoesNotOverlapRightHalf(t *testing.T) {
 	must(t, s.CreateFollowers(first))
 	if !s.Has(firstID) {
 		t.Error("the range was not created")
+	}
+}
+
+func TestFollowerCampaignsWhenItIsCreatedAgain(t *testing.T) {
+	const id = 901
+	n, d := newSplitNode(t, func(engine.Writer) {}), FirstDescriptor(id, 900, 1)
+	leads := func() bool {
+		n.turn()
+		st, _ := n.store.State(id)
+		return st.Role == raftgroup.Leader
+	}
+	must(t, n.store.CreateFollowers(d))
+	if leads() {
+		t.Fatal("the follower has campaigned at once")
+	}
+	must(t, n.store.CreateReplicas(d))
+	if !leads() {
+		t.Error("the replica still waits for its election timeout")
 	}
 }
 
