@@ -98,6 +98,22 @@ func TestIncompleteUpdateChangesNothing(t *testing.T) {
 	}
 }
 
+func TestMapDoesNotReturnToSilentNode(t *testing.T) {
+	first, second, third := startNode(t, succeed).addr, startNode(t, succeed).addr, startNode(t, succeed).addr
+	c := newClient(t, first, second, third)
+	f := &routeFollower{m: &ShardMap{client: c}, lastAddr: second, silent: []string{first, second}}
+	for range 3 { // the client takes its endpoints in turn
+		n, err := f.pickConn(testContext(t))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if n.addr != third {
+			t.Errorf("got the silent node %s, want %s", n.addr, third)
+		}
+		c.conns.release(n)
+	}
+}
+
 func TestCachedMapNeedsNoCluster(t *testing.T) {
 	path, saved := filepath.Join(t.TempDir(), "map"), testMap(t, 3)
 	saved.update(routeUpdate(2, 6, 2, 1))

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -29,8 +30,8 @@ type routeFollower struct {
 	report func(error)
 
 	lastAddr string
-	failures int // consecutive streams that have ended within their first two updates
-	silences int // streams that have timed out since the last update
+	failures int      // consecutive streams that have ended within their first two updates
+	silent   []string // the address of each stream that has timed out since the last update
 }
 
 var (
@@ -83,7 +84,7 @@ func (f *routeFollower) followStream(ctx context.Context) error {
 		err = f.receive(stream.Recv, extend)
 	}
 	if context.Cause(ctx) == errSilent {
-		f.silences++
+		f.silent = append(f.silent, n.addr)
 		return errSilent
 	}
 	return streamError(err)
@@ -92,7 +93,7 @@ func (f *routeFollower) followStream(ctx context.Context) error {
 // patience returns how long a node may be silent. It grows while no update arrives, so that a slow link or a slow load
 // of a large map can finish.
 func (f *routeFollower) patience() time.Duration {
-	return base.Backoff{Min: routeSilence, Max: maxRouteSilence}.After(max(1, f.silences))
+	return base.Backoff{Min: routeSilence, Max: maxRouteSilence}.After(max(1, len(f.silent)))
 }
 
 // receive applies updates until the stream fails. It calls extend whenever the node has shown progress.
@@ -102,7 +103,7 @@ func (f *routeFollower) receive(recv func() (*clusterpb.WatchRoutesResponse, err
 		if err != nil {
 			return err
 		}
-		f.silences = 0
+		f.silent = nil
 		f.m.inContact.Store(!stale)
 		f.report(nil)
 		// If several nodes in a row are stale, the index may have no quorum. The follower then stays for as long as it
@@ -152,15 +153,18 @@ func (f *routeFollower) receiveUpdate(
 	}
 }
 
-// pickConn returns a connection, preferably not to the previous node. The connection to a silent node is still ready,
-// so Client.pickConn would choose it over one that has yet to connect. The caller must release the connection.
+// pickConn returns a connection, preferably neither to the previous node nor to a silent one. The connection to a
+// silent node is still ready, so Client.pickConn would choose it over one that has yet to connect. The caller must
+// release the connection.
 func (f *routeFollower) pickConn(ctx context.Context) (*conn, error) {
 	c := f.m.client
 	if f.lastAddr == "" {
 		return c.pickConn(ctx, location{}, "")
 	}
-	others := c.candidates(location{}, f.lastAddr)
-	for _, addr := range others[:min(len(others)-1, immediateStreams)] {
+	others := slices.DeleteFunc(c.candidates(location{}, f.lastAddr), func(addr string) bool {
+		return addr == f.lastAddr || slices.Contains(f.silent, addr)
+	})
+	for _, addr := range others[:min(len(others), immediateStreams)] {
 		n, err := c.conns.acquire(addr)
 		if err != nil {
 			return nil, err
