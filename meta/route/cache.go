@@ -145,18 +145,30 @@ func (c *Cache) MarkSuspect(d *metapb.RangeDescriptor, now base.Instant) bool {
 	return c.markSuspect(d, now, false /* atOnce */)
 }
 
-// markSuspect implements MarkSuspect. With atOnce, the first call returns true as well.
+// markSuspect implements MarkSuspect. With atOnce, the first call returns true as well, and an early descriptor is
+// refreshed more often.
 func (c *Cache) markSuspect(d *metapb.RangeDescriptor, now base.Instant, atOnce bool) bool {
 	id := base.RangeID(d.GetRangeId())
 	if d == nil || c.ByID(id) != d {
 		return false // replaced in the meantime
 	}
+	interval := RefreshAfter
+	if atOnce && isEarly(d) {
+		interval = EarlyRefreshAfter
+	}
 	since, wasSuspect := c.suspect[id]
-	if wasSuspect && now.Sub(since) < RefreshAfter {
+	if wasSuspect && now.Sub(since) < interval {
 		return false
 	}
 	c.suspect[id] = now
 	return wasSuspect || atOnce
+}
+
+// isEarly reports whether d is one of the descriptors that the first nodes of a cluster cache while its first ranges
+// have only one or two replicas, and that they keep for as long as these answer. One or two replicas cannot elect a new
+// leader after a failure, so waiting for an election is pointless.
+func isEarly(d *metapb.RangeDescriptor) bool {
+	return base.KeyspaceID(d.KeyspaceId) <= base.KeyspaceDefault && len(d.Replicas) < 3
 }
 
 // ClearSuspect clears the mark of MarkSuspect, because one of the nodes answered for the range.

@@ -72,11 +72,7 @@ func (q *Request) Failed(c *Cache, err error, now base.Instant) (next Next) {
 	next.Wait = try.Wait
 	if try.Suspect && used != nil {
 		q.suspect = true
-		// The first nodes of a cluster cache the descriptors of its first ranges while those have only one or two
-		// replicas, and keep them for as long as these answer. One or two replicas cannot elect a new leader after a
-		// failure, so waiting for an election is pointless: refresh at once.
-		early := q.Keyspace <= base.KeyspaceDefault && len(used.Replicas) < 3
-		if c.markSuspect(used, now, early) {
+		if c.markSuspect(used, now, isEarly(used)) {
 			next.Refresh = used
 		}
 	}

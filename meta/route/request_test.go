@@ -24,12 +24,17 @@ func TestEarlyDescriptorOfFirstRangeIsRefreshedAtOnce(t *testing.T) {
 		}
 		cache, q := route.NewCache(10), route.Request{Keyspace: base.KeyspaceID(d.KeyspaceId)}
 		cache.Put(d)
+		now := base.Instant(1)
 		refreshes := func() bool {
 			q.Node(cache.ByID(9), route.LocalReplica{Node: 7})
-			return q.Failed(cache, &base.NotLeader{Range: 9}, 1).Refresh != nil
+			return q.Failed(cache, &base.NotLeader{Range: 9}, now).Refresh != nil
 		}
 		if first, second := refreshes(), refreshes(); first != want || second {
 			t.Errorf("%s: got the refreshes %t and %t, want %t and false", text, first, second, want)
+		}
+		now = now.Add(route.EarlyRefreshAfter)
+		if again := refreshes(); again != want {
+			t.Errorf("%s: got the refresh %t after the first one has failed, want %t", text, again, want)
 		}
 	}
 }
