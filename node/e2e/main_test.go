@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"testing"
@@ -108,6 +109,8 @@ func runInVirtualTime(m *testing.M) (code int, err error) {
 	go virtual.EnforceLimits(int64(size) + int64(sysOutage.Minutes()/10) + int64(endurance.Hours()/2))
 	if measuresManyShards() {
 		go sampleCPU()
+		debug.SetGCPercent(100) // otherwise 100,000 shards exceed the limit of memory
+		debug.SetMemoryLimit(11_500 << 20)
 	}
 	err = virtual.Run(*seed, os.NewFile(3, "log"), func(w *virtual.World) {
 		w.Calm()
