@@ -165,7 +165,7 @@ func liveEntries(entries map[string]*entry) (live []*entry) {
 }
 
 // withImpliedHalves fills the gaps between entries. Each half of a split publishes its own entry, but that entry also
-// describes the other half.
+// describes the other half. If the entries on both sides of a gap describe halves that overlap, the older has ended.
 func withImpliedHalves(published []*entry) (all []*entry) {
 	overlaps := func(half *metapb.ShardPart, entries []*entry, i int) bool {
 		if i < 0 || i >= len(entries) {
@@ -175,8 +175,14 @@ func withImpliedHalves(published []*entry) (all []*entry) {
 	}
 	for i, e := range published {
 		halves := e.desc.Shard.GetOrigin().GetTo()
-		if len(halves) == 2 && halves[1].Id == e.desc.Shard.Id && !overlaps(halves[0], all, len(all)-1) {
-			all = append(all, impliedHalf(e, halves[0]))
+		if len(halves) == 2 && halves[1].Id == e.desc.Shard.Id && !overlaps(halves[0], published, i-1) {
+			half, last := impliedHalf(e, halves[0]), len(all)-1
+			switch {
+			case !overlaps(halves[0], all, last):
+				all = append(all, half)
+			case all[last].desc.Generation < half.desc.Generation:
+				all[last] = half
+			}
 		}
 		all = append(all, e)
 		if len(halves) == 2 && halves[0].Id == e.desc.Shard.Id && !overlaps(halves[1], published, i+1) {

@@ -191,6 +191,31 @@ func TestAllClientsHaveSameCompleteMap(t *testing.T) {
 	})
 }
 
+// The entries on both sides of a gap can each describe a half that lies in it. Only the later split counts.
+func TestEndedHalfOfSplitDoesNotReturn(t *testing.T) {
+	split := func(left, right *metapb.RangeDescriptor) {
+		origin := &metapb.ShardCut{Generation: left.Generation}
+		for _, half := range []*metapb.RangeDescriptor{left, right} {
+			part := &metapb.ShardPart{Id: half.Shard.Id, RangeId: half.RangeId, Start: half.Start, End: half.End}
+			origin.To = append(origin.To, part)
+			half.Shard.Origin = origin
+		}
+	}
+	for _, generations := range [][2]uint64{{4, 8}, {8, 4}} {
+		first, last := shardOn(1, "", "b", generations[0]), shardOn(4, "f", "", generations[1])
+		if generations[0] < generations[1] {
+			split(first, shardOn(2, "b", "e", generations[0]))
+			split(shardOn(3, "b", "f", generations[1]), last)
+		} else {
+			split(first, shardOn(2, "b", "f", generations[0]))
+			split(shardOn(3, "c", "f", generations[1]), last)
+		}
+		var c follower
+		c.resume(t, newIndex(first, last).table)
+		c.checkCoverage(t)
+	}
+}
+
 func manyShards(n int) (all []*metapb.RangeDescriptor) {
 	for i := range n {
 		all = append(all, shardOn(uint32(i), fmt.Sprintf("%06d", i), fmt.Sprintf("%06d", i+1), 1))
