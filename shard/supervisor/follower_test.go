@@ -17,6 +17,7 @@ import (
 func TestFollowerRestartsServerButNeverKillsIt(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
 		for range 2 * maxFailedStarts {
+			elapse(tasks.UntilMultiple(followInterval) + followInterval/4) // the crash must end the follower's pause
 			g.b.crashServer()
 			g.await("a restart", tasks.Tick/10, func() bool { return g.runs(g.b) })
 			elapse(time.Second)
