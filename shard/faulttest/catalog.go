@@ -39,6 +39,7 @@ const (
 	stopsAgent
 	hangsDisk
 	hangsServer // while its agent keeps the lease
+	closesPort  // of the database, while the node keeps the lease
 	losesData
 	swapsFiles     // a chore could not undo its changes
 	exclusive      // it is not combined with a random other action
@@ -108,7 +109,9 @@ func networkActions() []action {
 		{"unplug", anyMachine, keepsProcesses | cutsOff, (*scene).unplug},
 		{"deaf", anyMachine, keepsProcesses, func(s *scene, ms []*machine) { s.cut(links(s.machines, ms)) }},
 		{"mute", anyMachine, keepsProcesses, func(s *scene, ms []*machine) { s.cut(links(ms, s.machines)) }},
-		{"cut-database", anyOrAll, needsDatabase | keepsProcesses, func(s *scene, ms []*machine) { s.cutDatabase(ms) }},
+		{"cut-database", anyOrAll, needsDatabase | keepsProcesses | closesPort, func(s *scene, ms []*machine) {
+			s.cutDatabase(ms)
+		}},
 		{"cut-node", anyOrAll, needsNode | keepsProcesses, func(s *scene, ms []*machine) {
 			s.cutPorts(bothWays(ms, s.machines), nodePort, 1)
 		}},
@@ -174,7 +177,7 @@ func siteActions() []action {
 		{"isolate-site", oneOfEachSite, exclusive | cutsOff, func(s *scene, ms []*machine) {
 			s.cut(aroundSite(s, ms))
 		}},
-		{"cut-site-database", onlyLeader, exclusive, func(s *scene, ms []*machine) {
+		{"cut-site-database", onlyLeader, exclusive | closesPort, func(s *scene, ms []*machine) {
 			s.cutPorts(aroundSite(s, ms), s.cfg.Port, databasePorts)
 		}},
 		{"move", anyMachine, moves | momentary, func(s *scene, ms []*machine) { s.move(ms[0]) }},
@@ -254,7 +257,7 @@ func (a action) at(t target, cfg Config) fault {
 		name:         a.name + "/" + string(t),
 		impact:       impact{agentDown: a.traits&stopsAgent != 0, destroys: a.traits&losesData != 0 && t == all},
 		needsDevice:  a.traits&needsDevice != 0,
-		blocksLeader: t == leader && a.traits&(hangsDisk|hangsServer) != 0,
+		blocksLeader: t == leader && a.traits&(hangsDisk|hangsServer|closesPort) != 0,
 		mayJoinChore: t != all && a.traits&(needsMajority|needsSpare|hangsDisk|swapsFiles) == 0,
 		inject: func(s *scene) {
 			s.hit = s.find(t)
