@@ -53,7 +53,7 @@ jobs:
         run: |
           /usr/share/miniconda/bin/conda create -y -p /opt/tools --override-channels -c conda-forge micromamba
           ln -s /opt/tools/bin/micromamba /usr/local/bin/
-          .ci/install
+          .ci/install soak
       # A check that has skipped a part is not recorded, and must not count as passed.
       - run: |
           rm -f tools/soak.passed

@@ -7,7 +7,7 @@ PATH=/opt/kubernetes/bin:$PATH
 
 skip() { echo "SKIPPED the test on Kubernetes: $1"; exit 0; }
 for program in buildah containerd coredns docker-registry etcd etcdctl helm kubelet mmdebstrap weed; do
-	command -v $program >/dev/null || skip "requires $program; see the comments in tools/release/kubernetes*.sh"
+	command -v $program >/dev/null || skip "requires $program; run .ci/install soak"
 done
 [ "$(id -u)" = 0 ] || skip "requires root to create namespaces"
 

@@ -23,11 +23,7 @@
 #
 #   nsenter --all --target "$(cat $CLUSTER_DIR/pid)" --wdns="$PWD" bash -c ". $CLUSTER_DIR/env && exec bash"
 #
-# The script needs root and these programs. It finds those of conda-forge in /opt/kubernetes/bin or on the PATH.
-#
-#   apt-get install buildah conntrack containerd containernetworking-plugins curl docker-registry etcd-server \
-#       iproute2 iptables openssl runc
-#   micromamba create -p /opt/kubernetes -c conda-forge kubernetes=1.34 kubernetes-helm coredns seaweedfs
+# The script needs root, and the programs of Kubernetes that .ci/install soak installs.
 set -euo pipefail
 
 self=$(realpath "$0")
