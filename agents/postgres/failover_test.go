@@ -149,6 +149,23 @@ func TestPrimaryThatDiesBeforeItsFirstCheckpointIsRewound(t *testing.T) {
 	second.wantLog("the rewind failed", 0)
 }
 
+// The end of a segment is also the end of a page, where the WAL of an idle primary can end by chance.
+//
+//test:ci
+func TestRewindFromIdlePrimaryAtEndOfPage(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.parameters["autovacuum"] = "off" })
+	old := c.primary()
+	old.diverge()
+	old.Kill()
+	next := c.successor(old)
+	next.SignalMatching("background writer", syscall.SIGSTOP) // it could write a record within 15 s
+	next.exec("insert into t values ('new')", "checkpoint", "select pg_switch_wal()")
+	old.start()
+	c.awaitRows("new")
+	old.wantLog("msg=rewinding", 1)
+	old.wantLog("the rewind failed", 0)
+}
+
 func TestRewindWithoutWALClones(t *testing.T) {
 	c := startCluster(t, nil)
 	old := c.primary()

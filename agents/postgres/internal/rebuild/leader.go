@@ -154,6 +154,18 @@ func (l *Leader) advanceOwnSlot(ctx context.Context) {
 	})
 }
 
+// writeRecord makes the leader write and flush some WAL. The commit waits for no standby.
+func (l *Leader) writeRecord(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
+	defer cancel()
+	conn, err := l.Session.Get(ctx)
+	if err != nil {
+		return err
+	}
+	_, err = conn.Exec(ctx, "select pg_logical_emit_message(true, 'cairn', 'rewind')")
+	return err
+}
+
 // queryWAL returns the leader's branch, and the names in its pg_wal.
 func (l *Leader) queryWAL(ctx context.Context, leader *pgx.Conn) (b wal.Branch, names []string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)

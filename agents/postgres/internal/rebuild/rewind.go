@@ -99,7 +99,21 @@ func (r *Rebuilder) runRewind(ctx context.Context) (pages.Damage, error) {
 	if err != nil {
 		return nil, err
 	}
-	return r.findRewoundDamage(ctx, control.ModTime())
+	if !disk.Exists(s.Path("backup_label")) { // pg_rewind has found nothing to do
+		return nil, nil
+	}
+	// pg_rewind has set this point to where the leader will write its next record. If that follows the header of a page,
+	// it is beyond the last record, and the copy cannot become consistent for as long as the leader is idle.
+	end, err := r.local.WAL().MinRecoveryPoint(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if wal.MayBeEndOfPageHeader(end.Offset) {
+		if err := r.leader.writeRecord(ctx); err != nil { // a new leader writes one anyway
+			r.local.Log().Warn("the rewound copy may have to wait for the leader's next write", "error", err)
+		}
+	}
+	return findDamage(ctx, s, end.Offset, control.ModTime(), r.local.VerifiedBytes())
 }
 
 // savePageImages copies the WAL that a rewind discards to a scratch directory. A full disk must not prevent the rewind.

@@ -16,7 +16,6 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/slots"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // This file has what a standby checks when it takes data from another server.
@@ -42,18 +41,6 @@ func (r *Rebuilder) verifyClone(ctx context.Context, clone server.Server) error 
 			damage)
 	}
 	return err
-}
-
-// findRewoundDamage returns the damaged pages in the files that pg_rewind has changed since a time.
-func (r *Rebuilder) findRewoundDamage(ctx context.Context, began time.Time) (pages.Damage, error) {
-	if !disk.Exists(r.local.Server().Path("backup_label")) { // pg_rewind has found nothing to do
-		return nil, nil
-	}
-	end, err := r.local.WAL().MinRecoveryPoint(ctx) // pg_rewind has set it to the end of the leader's WAL
-	if err != nil {
-		return nil, err
-	}
-	return findDamage(ctx, r.local.Server(), end.Offset, began, r.local.VerifiedBytes())
 }
 
 // findDamage verifies the files that were copied since a time, from a server that had no WAL beyond the LSN end. It

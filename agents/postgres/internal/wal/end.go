@@ -74,6 +74,12 @@ func (d Dir) MinRecoveryPoint(ctx context.Context) (at shard.Position, err error
 	return at, err
 }
 
+// MayBeEndOfPageHeader reports whether an LSN lies so early in its page that only the header may precede it.
+func MayBeEndOfPageHeader(lsn uint64) bool {
+	offset := lsn % pageBytes
+	return offset == pageHeaderBytes || offset == longPageHeaderBytes
+}
+
 // lastRecordEnd returns the end of the last record of a timeline in a range of segments, or 0 if they have none. The
 // first segment of a timeline starts with records of its parent, which do not count.
 func (d Dir) lastRecordEnd(ctx context.Context, start shard.Position, first, last string) (uint64, error) {
