@@ -81,6 +81,14 @@ func (c *cairn) command(ctx context.Context, on *machine, timeout time.Duration,
 	})
 }
 
+// describe returns the state of a shard's copies, what they wait for, and the latest events.
+func (c *cairn) describe(ctx context.Context, on *machine, id shard.ID) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, eventTimeout)
+	defer cancel()
+	name := fmt.Sprint(Group, "/", id)
+	return rig.Output(exec.CommandContext(ctx, c.binary, "shard", "show", name, "--host", nodeAddress(on.IP)))
+}
+
 // create creates the group. It turns balancing off, so that only faults change the leaders.
 func (c *cairn) create(ctx context.Context) (err error) {
 	cfg, first := &c.cluster.cfg, c.cluster.machines[0]

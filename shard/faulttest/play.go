@@ -125,9 +125,9 @@ func (s *scene) hold(f fault) (othersServed bool) {
 		deadline := s.now() + f.maxOutage + leaseTime
 		s.wait(s.holdTime)
 		othersServed = s.awaitOtherMachine(deadline)
-		_ = s.awaitWrites(s.now(), max(deadline-s.now(), leaseTime)) // judge finds an outage that is too long
+		s.explainOutage(s.awaitWrites(s.now(), max(deadline-s.now(), leaseTime)))
 	case f.maxOutage > 0:
-		_ = s.awaitWrites(s.now()+leaseTime, f.maxOutage+leaseTime) // likewise
+		s.explainOutage(s.awaitWrites(s.now()+leaseTime, f.maxOutage+leaseTime))
 	case !f.planned:
 		s.wait(s.holdTime)
 	}
@@ -136,6 +136,19 @@ func (s *scene) hold(f fault) (othersServed bool) {
 	}
 	s.wait(warmUp)
 	return othersServed
+}
+
+// explainOutage logs Cairn's view of the shards if writes have not resumed, while the fault still lasts. It is judge
+// that decides whether the outage was too long.
+func (s *scene) explainOutage(outage error) {
+	unharmed := s.others(s.hit...)
+	if outage == nil || s.cairn == nil || len(unharmed) == 0 {
+		return
+	}
+	for id := range shard.ID(s.cfg.Shards) {
+		view, err := s.cairn.describe(s.ctx, unharmed[0], id)
+		s.log.Info("writes have not resumed", "shard", id, "view", view, "error", err)
+	}
 }
 
 // awaitOtherMachine waits until a machine that the fault has not hit acknowledges a write to each shard. It reports
