@@ -54,12 +54,18 @@ func pauseFault(name string, parts part) fault {
 }
 
 // killBehindClosedPort drops all connections to a follower's database, and then kills the leader. A follower that
-// connects to its leader still replicates, so it has as much data as any other.
+// connects to its leader still replicates, so it has as much data as any other. No write is in progress at the kill:
+// if that follower alone had received one, it would be the only safe copy, and Cairn would have to choose it.
 func (s *scene) killBehindClosedPort(leaders []*machine) {
 	open, err := s.network.ClosePorts(s.find(follower)[0].index, s.cfg.Port, s.cfg.Port+databasePorts-1)
 	s.must(err)
 	s.later(open)
 	s.wait(s.holdTime)
+	for _, l := range s.loads {
+		l.writing.Lock()
+		defer l.writing.Unlock()
+	}
+	s.wait(warmUp)
 	s.begin = s.now()
 	s.kill(everything, leaders)
 }

@@ -20,6 +20,7 @@ type load struct {
 	wake    chan struct{} // closing it makes the idle clients send their requests
 	stopped chan struct{}
 	clients sync.WaitGroup
+	writing sync.RWMutex // each write holds it for reading, so locking it holds back all writes
 
 	mu      sync.Mutex
 	history history
@@ -87,6 +88,8 @@ func (l *load) repeat(pauseAfterError time.Duration, request func() error) {
 }
 
 func (l *load) write(ctx context.Context, client Client, timeout time.Duration, machine string) error {
+	l.writing.RLock()
+	defer l.writing.RUnlock()
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	w := write{number: l.numbers.Add(1), began: l.now(), machine: machine}
