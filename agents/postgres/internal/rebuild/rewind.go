@@ -102,8 +102,8 @@ func (r *Rebuilder) runRewind(ctx context.Context) (pages.Damage, error) {
 	if !disk.Exists(s.Path("backup_label")) { // pg_rewind has found nothing to do
 		return nil, nil
 	}
-	// pg_rewind has set this point to where the leader will write its next record. If that follows the header of a page,
-	// it is beyond the last record, and the copy cannot become consistent for as long as the leader is idle.
+	// pg_rewind has set this point to where the leader will write its next record. If that follows the header of a
+	// page, it is beyond the last record, and the copy cannot become consistent for as long as the leader is idle.
 	end, err := r.local.WAL().MinRecoveryPoint(ctx)
 	if err != nil {
 		return nil, err
