@@ -17,6 +17,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/logqueue"
 	"github.com/cairndb/cairn/internal/memory"
@@ -349,8 +350,9 @@ func (n *Node) fail(err error) {
 
 // Stop transfers leadership, drains requests, and closes the store. Draining takes at most Config.StopTimeout, or until
 // ctx ends; the remaining requests are then cancelled, which is safe. Stopping the parts may take another StopTimeout.
-func (n *Node) Stop(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, n.cfg.StopTimeout)
+// A storage that still prepares a hand-over gets agentwire.PreparationGrace, and the time for draining starts again.
+func (n *Node) Stop(parent context.Context) error {
+	ctx, cancel := context.WithTimeout(parent, n.cfg.StopTimeout)
 	defer cancel()
 	defer n.log.Flush()
 	defer n.tracer.Stop()
@@ -365,6 +367,13 @@ func (n *Node) Stop(ctx context.Context) error {
 		m.placement.Stop()
 		m.ranges.Stop()
 		m.shards.HandOverAll(ctx)
+		if ctx.Err() != nil && m.shards.DeservesGrace() {
+			grace, endGrace := context.WithTimeout(parent, agentwire.PreparationGrace)
+			m.shards.HandOverAll(grace)
+			endGrace()
+			ctx, cancel = context.WithTimeout(parent, n.cfg.StopTimeout)
+			defer cancel()
+		}
 		_ = m.shards.StopOwners(ctx) // before their ranges move; the second call below reports the error
 		m.store.HandOver(ctx)
 		m.router.Drain(ctx)

@@ -23,6 +23,8 @@ type slowCluster struct {
 	duration time.Duration
 	results  chan error // of the slow calls
 
+	stopAgents []func() // in the order of the nodes
+
 	mu     sync.Mutex
 	isSlow bool
 }
@@ -107,9 +109,10 @@ func startSlow(t *testing.T, method string, duration time.Duration, flags string
 	for i, addr := range addrs[:nodes] {
 		name, endpoint := fmt.Sprint("db", i+1), addrs[nodes+i]
 		socket := filepath.Join(sockets, name)
-		serveAgent(t, socket, endpoint, func(s shard.Storage) shard.Storage {
+		stop := serveAgent(t, socket, endpoint, func(s shard.Storage) shard.Storage {
 			return &slowDB{DB: s.(*shardkv.DB), cluster: c}
 		})
+		c.stopAgents = append(c.stopAgents, stop)
 		p := newProc(t, name, addr, "--name", name, "--join", strings.Join(addrs[:nodes], ","),
 			"--bootstrap-expect", fmt.Sprint(nodes), "--agent", "group=orders,socket="+socket+",endpoint="+endpoint)
 		p.start()
@@ -153,6 +156,30 @@ func TestSlowPreparationOfDrainCompletes(t *testing.T) {
 	c.wantOutput(`led +db[23]`, "shard show orders/0")
 	if events := c.cairn("events", "--all", "--group", "orders"); strings.Contains(events, "no progress") {
 		t.Errorf("got a decision that was abandoned:\n%s", events)
+	}
+}
+
+// A process that stops waits only ten seconds for a hand-over that needs no preparation.
+func TestSlowPreparationDelaysStopOfNode(t *testing.T) {
+	c := startSlow(t, "PrepareYield", 20*time.Second, "")
+	c.procs[0].term()
+	c.wantHandOver()
+}
+
+func TestSlowPreparationDelaysStopOfAgent(t *testing.T) {
+	c := startSlow(t, "PrepareYield", 20*time.Second, "")
+	c.stopAgents[0]()
+	c.wantHandOver()
+}
+
+// wantHandOver waits until db1 has a successor, and checks that the slow call has led to that.
+func (c *slowCluster) wantHandOver() {
+	c.t.Helper()
+	c.awaitOutput(`led +db[23]`, "shard show orders/0")
+	mustDo(c.t, <-c.results)
+	c.awaitOutput("planned hand-over from db1", "events --all --group orders")
+	if events := c.cairn("events", "--all", "--group", "orders"); strings.Contains(events, "failover") {
+		c.t.Errorf("got a failover:\n%s", events)
 	}
 }
 

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"context"
 	"errors"
 	"net"
 	"path/filepath"
@@ -58,16 +59,18 @@ func serveOldAgent(t *testing.T, socket, endpoint string) {
 	serveAgent(t, socket, endpoint, func(s shard.Storage) shard.Storage { return struct{ shard.Storage }{s} })
 }
 
-// serveAgent runs a variation of the sample database as an agent, until the test ends.
-func serveAgent(t *testing.T, socket, endpoint string, wrap func(shard.Storage) shard.Storage) {
+// serveAgent runs a variation of the sample database as an agent, until the test ends or stop is called.
+func serveAgent(t *testing.T, socket, endpoint string, wrap func(shard.Storage) shard.Storage) (stop func()) {
 	db, err := shardkv.Open(dataDir(t))
 	mustDo(t, err)
 	l, err := net.Listen("tcp", endpoint)
 	mustDo(t, err)
 	go func() { _ = db.Serve(l) }()
 	stopped := make(chan error)
-	go func() { stopped <- agent.Serve(t.Context(), socket, wrap(db)) }()
+	ctx, stop := context.WithCancel(t.Context())
+	go func() { stopped <- agent.Serve(ctx, socket, wrap(db)) }()
 	t.Cleanup(func() { mustDo(t, errors.Join(<-stopped, db.Close())) })
+	return stop
 }
 
 func TestOldAgentGetsNoCopyBesideWitness(t *testing.T) {

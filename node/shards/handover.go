@@ -155,6 +155,7 @@ func (h *handOver) yield(ctx context.Context, f leadership.Facts, step leadershi
 	}
 	assert.Debug(c.serving.Load() == nil, "a copy yields while it may serve")
 	at, err := c.group.Storage.Yield(ctx, c.shard, epoch, to)
+	c.host.preparation.OnResult(err)
 	if err != nil {
 		c.host.logger.Info("hand-over failed; the leader continues", "shard", c.shardName, "reason", reasonOf(err))
 		h.releaseSlot()
@@ -218,7 +219,9 @@ func (h *handOver) prepareYield(ctx context.Context, f leadership.Facts, to shar
 	defer cancel()
 	h.setPreparing(true)
 	defer h.setPreparing(false)
+	c.host.preparation.OnStart()
 	err := supervisor.PrepareYield(call, c.shard, shard.Epoch(f.Descriptor.ShardLeader.Epoch), to)
+	c.host.preparation.OnResult(err)
 	err = stall.Explain(call, err)
 	if err != nil && h.failOverIfForced(ctx, f, err) {
 		return false

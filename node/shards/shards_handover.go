@@ -44,8 +44,12 @@ func (s *Shards) PreparesHandOver(id base.RangeID) bool {
 // copy that could take over, or when ctx ends. The node is about to stop, so its copies also leave their in-sync sets.
 func (s *Shards) HandOverAll(ctx context.Context) {
 	s.host.stopping.Store(true)
+	s.host.preparation.Reset()
 	drain(ctx, s.registry.all)
 }
+
+// DeservesGrace reports whether the latest HandOverAll has lacked only the time for a storage's preparation.
+func (s *Shards) DeservesGrace() bool { return s.host.preparation.DeservesGrace() }
 
 // HandOverForRestart starts to hand over shards of a group, so that their copies on this node can restart. It skips a
 // shard unless all other voters have caught up, because the local copy may fail to start again. A successor on a

@@ -15,6 +15,7 @@ import (
 	"strconv"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -38,7 +39,8 @@ type server struct {
 	file     *leaseFile
 	calls    sync.RWMutex // read-locked during each call to the storage, so that Attach can wait for them
 
-	failoverAfter atomic.Uint64 // nanoseconds; 0 without a session
+	failoverAfter atomic.Uint64         // nanoseconds; 0 without a session
+	preparation   agentwire.Preparation // of the hand-overs since the agent began to stop
 
 	mu       sync.Mutex
 	session  *session // nil before the first Attach
@@ -66,7 +68,8 @@ var errSessionEnded = status.Error(codes.FailedPrecondition, "the session has en
 //	cairn start --agent group=orders,socket=/run/orders.sock,endpoint=10.0.0.1:7500 ...
 //
 // Serve also creates the file LeasePath(socket). When ctx ends, it waits up to 10 seconds for the node to hand over the
-// shards that s leads. No copy leads after it returns. Either process may restart without the other.
+// shards that s leads, and up to 50 seconds if s prepares for that as a shard.Supervisor. No copy leads after it
+// returns. Either process may restart without the other.
 // Only this process's Unix user and root can connect to the socket.
 func Serve(ctx context.Context, socket string, s shard.Storage) error {
 	return ServeShared(ctx, socket, -1, s)
@@ -274,15 +277,25 @@ func (a *server) publishFailoverAfter(req *agentpb.LendRequest) {
 
 // handOver asks the node to hand over all shards, and waits for the end of the session.
 func (a *server) handOver() {
+	a.preparation.Reset()
 	a.mu.Lock()
 	a.stopping = true
 	s := a.session
 	a.mu.Unlock()
-	if s != nil {
-		ctx, cancel := context.WithTimeout(s.ctx, handOverTimeout)
-		defer cancel()
-		<-ctx.Done()
+	if s == nil {
+		return
 	}
+	s.awaitEnd(handOverTimeout)
+	if a.preparation.DeservesGrace() {
+		s.awaitEnd(agentwire.PreparationGrace)
+	}
+}
+
+// awaitEnd returns when the session has ended, or the limit has passed.
+func (s *session) awaitEnd(limit time.Duration) {
+	ctx, cancel := context.WithTimeout(s.ctx, limit)
+	defer cancel()
+	<-ctx.Done()
 }
 
 func (a *server) startSession(req *agentpb.AttachRequest) error {

@@ -46,6 +46,7 @@ func (a *server) Confirm(ctx context.Context, req *agentpb.ConfirmRequest) (*age
 // Yield implements agentpb.AgentServer.
 func (a *server) Yield(ctx context.Context, req *agentpb.YieldRequest) (*agentpb.YieldResponse, error) {
 	p, err := a.storage.Yield(ctx, shard.ID(req.Shard), shard.Epoch(req.Epoch), agentwire.DecodeMember(req.To))
+	a.preparation.OnResult(err)
 	return &agentpb.YieldResponse{Position: agentwire.EncodePosition(p)}, err
 }
 
@@ -100,7 +101,9 @@ func (a *server) PrepareYield(
 	if !ok {
 		return a.UnimplementedAgentServer.PrepareYield(ctx, req)
 	}
+	a.preparation.OnStart()
 	err := s.PrepareYield(ctx, shard.ID(req.Shard), shard.Epoch(req.Epoch), agentwire.DecodeMember(req.To))
+	a.preparation.OnResult(err)
 	return &agentpb.PrepareYieldResponse{}, err
 }
 
