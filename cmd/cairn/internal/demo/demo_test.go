@@ -5,6 +5,9 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 )
 
 // TestDemoCommandPaths checks that the printed commands work when pasted into the user's shell.
@@ -36,5 +39,25 @@ func TestUsageSaysHowToGetEtcdctl(t *testing.T) {
 	}
 	if got := etcdctlHint("etcdctl"); got != "" {
 		t.Errorf("with etcdctl: got %q, want no hint", got)
+	}
+}
+
+// On a busy machine, the tour may first see a node when the cluster already suspects it, or replaces its copies.
+func TestNodeStaysLostWhileItsStateChanges(t *testing.T) {
+	for state, want := range map[metapb.NodeState]bool{
+		metapb.NodeState_NODE_STATE_ACTIVE:  true,
+		metapb.NodeState_NODE_STATE_SUSPECT: true,
+		metapb.NodeState_NODE_STATE_FAILED:  true,
+		metapb.NodeState_NODE_STATE_LEFT:    false,
+	} {
+		node := &clusterpb.NodeEntry{Node: &metapb.NodeRecord{Name: "demo3", State: state}}
+		status := &clusterpb.StatusResponse{Nodes: []*clusterpb.NodeEntry{node}}
+		if err := isLost("demo3")(toPlacement(status)); (err == nil) != want {
+			t.Errorf("%s: got %v, want that the node is lost: %t", state, err, want)
+		}
+		node.Reachable = true
+		if isLost("demo3")(toPlacement(status)) == nil {
+			t.Errorf("%s: a node that answers counts as lost", state)
+		}
 	}
 }

@@ -15,11 +15,13 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/shardstatus"
+	"github.com/cairndb/cairn/meta/liveness"
 )
 
 // placement is what cairn status knows about the demo's shards at one moment. Its maps are by the name of a node.
 type placement struct {
 	members   map[string]bool // whether an active node has answered
+	lost      map[string]bool // the members that have not answered, even if the cluster has given up on them
 	voters    map[string]int  // the complete copies that Cairn has assigned to a node
 	replicas  map[string]int  // also counts incomplete copies, and the replicas of Cairn's own ranges
 	stored    map[string]int  // the copies that the database on a node reports
@@ -47,6 +49,7 @@ func toPlacement(resp *clusterpb.StatusResponse) placement {
 	names := cli.StatusNames(resp)
 	p := placement{
 		members:  map[string]bool{},
+		lost:     map[string]bool{},
 		voters:   map[string]int{},
 		replicas: map[string]int{},
 		stored:   map[string]int{},
@@ -56,6 +59,7 @@ func toPlacement(resp *clusterpb.StatusResponse) placement {
 		if n.Node.State == metapb.NodeState_NODE_STATE_ACTIVE {
 			p.members[n.Node.Name] = n.Reachable
 		}
+		p.lost[n.Node.Name] = !n.Reachable && !liveness.IsFinal(n.Node.State)
 	}
 	for _, r := range resp.Ranges {
 		voters := 0

@@ -356,7 +356,7 @@ func (t *tour) decode(ctx context.Context, result any, args ...string) error {
 // isLost returns a check that a member of the cluster does not answer.
 func isLost(node string) func(placement) error {
 	return func(p placement) error {
-		if hasAnswered, isMember := p.members[node]; hasAnswered || !isMember {
+		if !p.lost[node] {
 			return fmt.Errorf("the cluster does not miss %s", node)
 		}
 		return nil
