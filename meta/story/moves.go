@@ -12,6 +12,8 @@ import (
 type move struct {
 	started, ended *clusterpb.Event
 	running        bool // it has not ended, and its scheduler still runs
+	// arrival is the new leader's own event. It is set only for a hand-over whose scheduler has recorded no end.
+	arrival *clusterpb.Event
 }
 
 // moves are the decisions of one story, in the order of their first events.
@@ -57,11 +59,31 @@ func (f *folder) takeMoves(events []*clusterpb.Event) (rest []*clusterpb.Event) 
 	for _, m := range open {
 		m.running = f.schedulerRuns(m.started)
 	}
+	all.findArrivals(rest)
 	latest := map[clusterpb.Move_Purpose]*moveDraft{}
 	for _, m := range all {
 		f.addMove(m, latest)
 	}
 	return rest
+}
+
+// findArrivals looks among events for the outcomes of the hand-overs that have outlasted their scheduler.
+func (ms moves) findArrivals(events []*clusterpb.Event) {
+	orphans := map[subject]*move{}
+	for _, m := range ms {
+		if m.ended == nil && !m.running && m.isHandOver() {
+			orphans[subject{aspect: handOverOf, part: partOf(m.started), node: m.started.Move.ToNodeId}] = m
+		}
+	}
+	for _, e := range events {
+		if e.Kind != clusterpb.Kind_KIND_LEADER_CHANGED || e.Detail != clusterpb.Detail_DETAIL_HANDED_OVER {
+			continue
+		}
+		m := orphans[subject{aspect: handOverOf, part: partOf(e), node: e.NodeId}]
+		if m != nil && m.span().widen(skew).contains(e.UnixMicros) {
+			m.arrival = e
+		}
+	}
 }
 
 // schedulerRuns reports whether the scheduler that has recorded an event still runs. Otherwise, nothing will record the
@@ -159,7 +181,7 @@ func (ms moves) tally() (t tally) {
 		switch {
 		case m.running:
 			t.running += n
-		case m.ended.GetDetail() == clusterpb.Detail_DETAIL_DONE:
+		case m.ended.GetDetail() == clusterpb.Detail_DETAIL_DONE, m.arrival != nil:
 			t.done += n
 		case retried[e.RangeId]:
 		case m.ended == nil:
@@ -214,7 +236,8 @@ func (f *folder) tellMoves(d *moveDraft, purpose clusterpb.Move_Purpose) Story {
 	}
 	span := period{forever, ever}
 	for _, m := range d.moves {
-		span = period{min(span.from, m.first().UnixMicros), max(span.until, cmp.Or(m.ended, m.started).UnixMicros)}
+		last := cmp.Or(m.ended, m.arrival, m.started)
+		span = period{min(span.from, m.first().UnixMicros), max(span.until, last.UnixMicros)}
 		s.Ongoing = s.Ongoing || m.running
 	}
 	t := counted.tally()

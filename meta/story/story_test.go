@@ -105,6 +105,14 @@ func TestMissingFactsAreNotInvented(t *testing.T) {
 	}
 	isRepair := func(e *clusterpb.Event) bool { return e.Move.GetPurpose() == clusterpb.Move_PURPOSE_REPAIR }
 	isRepairEnd := func(e *clusterpb.Event) bool { return isRepair(e) && e.Detail != clusterpb.Detail_DETAIL_BEGUN }
+	endScheduler := func(r *recording) {
+		r.events.Events = append(r.events.Events, &clusterpb.Event{
+			NodeId:     1,
+			UnixMicros: r.events.Events[len(r.events.Events)-1].UnixMicros + time.Minute.Microseconds(),
+			Kind:       clusterpb.Kind_KIND_ELECTION,
+			RangeId:    2,
+		})
+	}
 	for _, c := range []struct {
 		name   string
 		change func(*recording)
@@ -148,14 +156,20 @@ func TestMissingFactsAreNotInvented(t *testing.T) {
 			"the scheduler has ended before its moves",
 			func(r *recording) {
 				without(isRepairEnd)(r)
-				r.events.Events = append(r.events.Events, &clusterpb.Event{
-					NodeId:     1,
-					UnixMicros: r.events.Events[len(r.events.Events)-1].UnixMicros + time.Minute.Microseconds(),
-					Kind:       clusterpb.Kind_KIND_ELECTION,
-					RangeId:    2,
-				})
+				endScheduler(r)
 			},
 			`replacing copies lost on n6: (at least )?0 done, 6 with an unknown outcome`,
+		},
+		{
+			"the scheduler has ended before the hand-overs that it has started",
+			func(r *recording) {
+				without(func(e *clusterpb.Event) bool {
+					return e.Move.GetPurpose() == clusterpb.Move_PURPOSE_LEADERS &&
+						e.Detail != clusterpb.Detail_DETAIL_BEGUN
+				})(r)
+				endScheduler(r)
+			},
+			`moved (at least )?2 leaders to n4 for balance( in [\d.]+ s)?`,
 		},
 		{
 			"the end of an operation",
@@ -178,7 +192,6 @@ func TestMissingFactsAreNotInvented(t *testing.T) {
 	}
 }
 
-// BenchmarkTell folds a full log: the failure of a node with 10,000 leaders, and the repair of 20,000 copies.
 func TestFailureOfServerDoesNotBeginWithStartOfItsAgent(t *testing.T) {
 	attached := &clusterpb.Event{NodeId: 1, Seq: 1, UnixMicros: 1e6, Group: "pg"}
 	attached.Kind = clusterpb.Kind_KIND_AGENT_ATTACHED
@@ -190,6 +203,7 @@ func TestFailureOfServerDoesNotBeginWithStartOfItsAgent(t *testing.T) {
 	}
 }
 
+// BenchmarkTell folds a full log: the failure of a node with 10,000 leaders, and the repair of 20,000 copies.
 func BenchmarkTell(b *testing.B) {
 	resp := &clusterpb.ListEventsResponse{}
 	add := func(shard int, e *clusterpb.Event) {

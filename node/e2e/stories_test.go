@@ -49,8 +49,12 @@ func TestEventsTellOneLineForEachCause(t *testing.T) {
 	since = time.Now()
 	c.addNode("z0")
 	after := c.awaitSettled()
+	outcome := ` in [\d.]+ m?s`
+	if c.hasSchedulerMoved(since) { // the next one does not know what its predecessor has decided
+		outcome = `(` + outcome + `|, \d+ with an unknown outcome)`
+	}
 	c.wantLines(since, `db7 joined the cluster`,
-		fmt.Sprintf(`moved %d copies to db7 for balance in [\d.]+ m?s`, after.copies["db7"]),
+		fmt.Sprintf(`moved %d copies to db7 for balance`, after.copies["db7"])+outcome,
 		`(moved \d+ leaders? to .* for balance in [\d.]+ m?s)?`)
 
 	c.wantOutput("exit 0", "policy set balance=off")
@@ -214,6 +218,8 @@ func (c *sites) wantLines(since time.Time, patterns ...string) (matched []string
 type printedEvent struct {
 	Time    time.Time
 	Message string
+	Node    uint64
+	Group   string
 }
 
 func (c *sites) eventsSince(since time.Time, flags ...string) (events []printedEvent) {
@@ -225,6 +231,18 @@ func (c *sites) eventsSince(since time.Time, flags ...string) (events []printedE
 		}
 	}
 	return events
+}
+
+// hasSchedulerMoved reports whether several nodes have made decisions about orders since a time.
+func (c *sites) hasSchedulerMoved(since time.Time) bool {
+	c.t.Helper()
+	nodes := map[uint64]bool{}
+	for _, e := range c.eventsSince(since, "--kind", "placement") {
+		if e.Group == "orders" {
+			nodes[e.Node] = true
+		}
+	}
+	return len(nodes) > 1
 }
 
 // wantTrueFailoverTime compares the time in a line with the time from the fault to the last failover. The line
