@@ -98,7 +98,7 @@ type Config struct {
 	// WatchProgressInterval is how often idle watches receive the progress notifications they asked for. 0: etcd's
 	// default.
 	WatchProgressInterval time.Duration
-	// StopTimeout bounds a graceful stop: transferring leadership and draining requests.
+	// StopTimeout bounds each phase of a graceful stop (see Node.Stop).
 	StopTimeout time.Duration
 }
 

@@ -13,7 +13,7 @@ const (
 	// revokeTokensTimeout limits the revocation of all login tokens. If a node is down, the revocation has to wait
 	// until the cluster suspects that node.
 	revokeTokensTimeout = time.Minute
-	// stopTimeout limits a graceful stop. Remaining work is then aborted, which is safe.
+	// stopTimeout limits each phase of a graceful stop. Remaining work is then aborted, which is safe.
 	stopTimeout = 10 * time.Second
 	// MinWatchProgressInterval is the minimum of Config.WatchProgressInterval, as in etcd.
 	MinWatchProgressInterval = 100 * time.Millisecond

@@ -17,7 +17,6 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/logqueue"
 	"github.com/cairndb/cairn/internal/memory"
@@ -348,17 +347,16 @@ func (n *Node) fail(err error) {
 	})
 }
 
-// Stop transfers leadership, drains requests, and closes the store. Draining takes at most Config.StopTimeout, or until
-// ctx ends; the remaining requests are then cancelled, which is safe. Stopping the parts may take another StopTimeout.
-// A storage that still prepares a hand-over gets agentwire.PreparationGrace, and the time for draining starts again.
-func (n *Node) Stop(parent context.Context) error {
-	ctx, cancel := context.WithTimeout(parent, n.cfg.StopTimeout)
-	defer cancel()
+// Stop transfers leadership, drains requests, and closes the store. It waits for the hand-overs of shards until they
+// have made no progress for Config.StopTimeout. Draining then takes at most StopTimeout; the remaining requests are
+// cancelled, which is safe. Both end early with ctx. Stopping the parts may take another StopTimeout.
+func (n *Node) Stop(ctx context.Context) error {
 	defer n.log.Flush()
 	defer n.tracer.Stop()
 	n.stopping.Store(true)
 	n.server.SetServing(false)
-	if m := n.member.Load(); m != nil {
+	m := n.member.Load()
+	if m != nil {
 		m.events.Record(&clusterpb.Event{
 			Kind:    clusterpb.Kind_KIND_HEALTH,
 			Detail:  clusterpb.Detail_DETAIL_STOPPING,
@@ -366,14 +364,11 @@ func (n *Node) Stop(parent context.Context) error {
 		})
 		m.placement.Stop()
 		m.ranges.Stop()
-		m.shards.HandOverAll(ctx)
-		if ctx.Err() != nil && m.shards.DeservesGrace() {
-			grace, endGrace := context.WithTimeout(parent, agentwire.PreparationGrace)
-			m.shards.HandOverAll(grace)
-			endGrace()
-			ctx, cancel = context.WithTimeout(parent, n.cfg.StopTimeout)
-			defer cancel()
-		}
+		m.shards.HandOverAll(ctx, n.cfg.StopTimeout)
+	}
+	ctx, cancel := context.WithTimeout(ctx, n.cfg.StopTimeout)
+	defer cancel()
+	if m != nil {
 		_ = m.shards.StopOwners(ctx) // before their ranges move; the second call below reports the error
 		m.store.HandOver(ctx)
 		m.router.Drain(ctx)

@@ -3,10 +3,12 @@ package e2e
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -21,12 +23,14 @@ type slowCluster struct {
 	*cluster
 	method   string
 	duration time.Duration
-	results  chan error // of the slow calls
+	started  chan struct{} // gets a value when a slow call starts
+	results  chan error    // of the slow calls
 
 	stopAgents []func() // in the order of the nodes
 
-	mu     sync.Mutex
-	isSlow bool
+	mu      sync.Mutex
+	isSlow  bool
+	refusal error // of each PrepareYield
 }
 
 // slowDB is the sample database with one slow method, which reports its progress. A cancelled call loses its work.
@@ -47,6 +51,7 @@ func (db *slowDB) work(ctx context.Context, method string) error {
 	if !isSlow {
 		return nil
 	}
+	c.started <- struct{}{}
 	for end := time.Now().Add(c.duration); time.Now().Before(end) && ctx.Err() == nil; <-time.After(time.Second) {
 		c.locked(func() { db.done++ })
 		notify()
@@ -79,8 +84,9 @@ func (db *slowDB) Follow(ctx context.Context, c shard.Copy) error {
 	return db.DB.Follow(ctx, c)
 }
 
-func (db *slowDB) PrepareYield(ctx context.Context, _ shard.ID, _ shard.Epoch, _ shard.Member) error {
-	return db.work(ctx, "PrepareYield")
+func (db *slowDB) PrepareYield(ctx context.Context, _ shard.ID, _ shard.Epoch, _ shard.Member) (err error) {
+	db.cluster.locked(func() { err = db.cluster.refusal })
+	return cmp.Or(err, db.work(ctx, "PrepareYield"))
 }
 
 func (db *slowDB) SetPaused(context.Context, shard.ID, bool) error { return nil }
@@ -105,6 +111,7 @@ func startSlow(t *testing.T, method string, duration time.Duration, flags string
 	needMachines(t)
 	const nodes = 3
 	c := &slowCluster{cluster: &cluster{t: t}, method: method, duration: duration, results: make(chan error, nodes)}
+	c.started = make(chan struct{}, nodes)
 	addrs, sockets := freeAddrs(t, 2*nodes), shortDir(t)
 	for i, addr := range addrs[:nodes] {
 		name, endpoint := fmt.Sprint("db", i+1), addrs[nodes+i]
@@ -159,24 +166,54 @@ func TestSlowPreparationOfDrainCompletes(t *testing.T) {
 	}
 }
 
-// A process that stops waits only ten seconds for a hand-over that needs no preparation.
+// A process that stops waits only ten seconds for hand-overs that make no progress.
 func TestSlowPreparationDelaysStopOfNode(t *testing.T) {
-	c := startSlow(t, "PrepareYield", 20*time.Second, "")
-	c.procs[0].term()
+	c := startSlow(t, "PrepareYield", 3*time.Minute, "")
+	c.stopLeadingNode()
+	c.wantHandOver()
+}
+
+func TestSlowPreparationDelaysLaterStopOfNode(t *testing.T) {
+	c := startSlow(t, "PrepareYield", 40*time.Second, "")
+	c.background(binary, "shard transfer orders/0 --to db2 --host "+c.procs[1].addr)
+	<-c.started
+	c.stopLeadingNode()
 	c.wantHandOver()
 }
 
 func TestSlowPreparationDelaysStopOfAgent(t *testing.T) {
-	c := startSlow(t, "PrepareYield", 20*time.Second, "")
+	c := startSlow(t, "PrepareYield", 3*time.Minute, "")
 	c.stopAgents[0]()
 	c.wantHandOver()
+}
+
+func TestRefusedPreparationsDelayNoStop(t *testing.T) {
+	c := startSlow(t, "", 0, "")
+	c.locked(func() { c.refusal = errors.New("the checkpoint has failed") })
+	c.procs[0].term()
+	c.procs[0].start()
+	c.awaitOutput(`(?s)led +db[23].*(caught up.*){2}`, "shard show orders/0")
+
+	leader := 1
+	if c.output(`led +db3`, "shard show orders/0") == nil {
+		leader = 2
+	}
+	c.stopAgents[leader]()
+	c.awaitOutput(fmt.Sprintf(`led +db[^%d]`, leader+1), "shard show orders/0")
+}
+
+// stopLeadingNode sends SIGTERM to db1, and waits until it has ended.
+func (c *slowCluster) stopLeadingNode() {
+	c.t.Helper()
+	mustDo(c.t, c.procs[0].cmd.Process.Signal(syscall.SIGTERM))
+	c.procs[0].wait(c.duration + time.Minute)
 }
 
 // wantHandOver waits until db1 has a successor, and checks that the slow call has led to that.
 func (c *slowCluster) wantHandOver() {
 	c.t.Helper()
-	c.awaitOutput(`led +db[23]`, "shard show orders/0")
 	mustDo(c.t, <-c.results)
+	c.awaitOutput(`led +db[23]`, "shard show orders/0")
 	c.awaitOutput("planned hand-over from db1", "events --all --group orders")
 	if events := c.cairn("events", "--all", "--group", "orders"); strings.Contains(events, "failover") {
 		c.t.Errorf("got a failover:\n%s", events)

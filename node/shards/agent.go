@@ -44,7 +44,7 @@ func (a *agentCopies) CountRequests(id shard.ID, requests uint64) {
 
 // HandOver implements agentclient.Copies.
 func (a *agentCopies) HandOver(ctx context.Context) {
-	drain(ctx, func() []*localCopy { return a.registry.ofGroup(a.group) })
+	drainUnlessStalled(ctx, agentDrainTimeout, func() []*localCopy { return a.registry.ofGroup(a.group) })
 }
 
 // FailoverAfter implements agentclient.Copies.

@@ -35,12 +35,14 @@ type handOver struct {
 	release func()    // releases the slot in host.handOvers; idempotent
 	refusal string    // the error of the last PrepareYield; used only by the copy's steps
 
-	preparing bool // PrepareYield is running, so the request does not expire; guarded by copy.mu
+	// preparingSince is when the running call of PrepareYield has started, or zero. The request does not expire
+	// meanwhile. copy.mu guards it.
+	preparingSince time.Time
 }
 
 // successor returns the replica that should lead, or 0. copy.mu is held.
 func (h *handOver) successor() base.ReplicaID {
-	if h.target == 0 || !h.preparing && time.Now().After(h.until) {
+	if h.target == 0 || h.preparingSince.IsZero() && time.Now().After(h.until) {
 		return 0
 	}
 	return h.target
@@ -155,7 +157,6 @@ func (h *handOver) yield(ctx context.Context, f leadership.Facts, step leadershi
 	}
 	assert.Debug(c.serving.Load() == nil, "a copy yields while it may serve")
 	at, err := c.group.Storage.Yield(ctx, c.shard, epoch, to)
-	c.host.preparation.OnResult(err)
 	if err != nil {
 		c.host.logger.Info("hand-over failed; the leader continues", "shard", c.shardName, "reason", reasonOf(err))
 		h.releaseSlot()
@@ -217,11 +218,9 @@ func (h *handOver) prepareYield(ctx context.Context, f leadership.Facts, to shar
 	}
 	call, cancel := c.group.withStallTimeout(ctx, prepareTimeout, c.shard)
 	defer cancel()
-	h.setPreparing(true)
-	defer h.setPreparing(false)
-	c.host.preparation.OnStart()
+	h.setPreparingSince(time.Now())
+	defer h.setPreparingSince(time.Time{})
 	err := supervisor.PrepareYield(call, c.shard, shard.Epoch(f.Descriptor.ShardLeader.Epoch), to)
-	c.host.preparation.OnResult(err)
 	err = stall.Explain(call, err)
 	if err != nil && h.failOverIfForced(ctx, f, err) {
 		return false
@@ -250,10 +249,10 @@ func (h *handOver) prepareYield(ctx context.Context, f leadership.Facts, to shar
 	return err == nil
 }
 
-func (h *handOver) setPreparing(preparing bool) {
+func (h *handOver) setPreparingSince(t time.Time) {
 	h.copy.mu.Lock()
 	defer h.copy.mu.Unlock()
-	h.preparing = preparing
+	h.preparingSince = t
 }
 
 // failOverIfForced is called when the leader's storage has failed a call that precedes Yield. If the hand-over is

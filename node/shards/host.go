@@ -56,8 +56,6 @@ type host struct {
 	bytes     atomic.Int64 // total size of all copies
 	stopping  atomic.Bool  // HandOverAll was called
 
-	preparation agentwire.Preparation // of the hand-overs since that call
-
 	ctx context.Context // ends in Stop
 	wg  sync.WaitGroup  // the goroutines for which Stop waits
 

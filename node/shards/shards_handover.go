@@ -3,6 +3,7 @@ package shards
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
@@ -41,15 +42,12 @@ func (s *Shards) PreparesHandOver(id base.RangeID) bool {
 }
 
 // HandOverAll transfers the leadership of all shards that this node leads. It returns when no remaining shard has a
-// copy that could take over, or when ctx ends. The node is about to stop, so its copies also leave their in-sync sets.
-func (s *Shards) HandOverAll(ctx context.Context) {
+// copy that could take over, when the hand-overs have made no progress for limit, or when ctx ends. The node is about
+// to stop, so its copies also leave their in-sync sets.
+func (s *Shards) HandOverAll(ctx context.Context, limit time.Duration) {
 	s.host.stopping.Store(true)
-	s.host.preparation.Reset()
-	drain(ctx, s.registry.all)
+	drainUnlessStalled(ctx, limit, s.registry.all)
 }
-
-// DeservesGrace reports whether the latest HandOverAll has lacked only the time for a storage's preparation.
-func (s *Shards) DeservesGrace() bool { return s.host.preparation.DeservesGrace() }
 
 // HandOverForRestart starts to hand over shards of a group, so that their copies on this node can restart. It skips a
 // shard unless all other voters have caught up, because the local copy may fail to start again. A successor on a

@@ -12,6 +12,7 @@ const (
 	// leaseFileCheck is the interval at which an agent looks whether its lease file was deleted. Processes of the
 	// database that start meanwhile get no lease.
 	leaseFileCheck = time.Second
-	// handOverTimeout limits how long Serve waits for its node to hand over all shards.
-	handOverTimeout = 10 * time.Second
+	// silentNodeTimeout is how long an agent that stops waits for the next Lend of its node, which is due several times
+	// a second.
+	silentNodeTimeout = 10 * time.Second
 )

@@ -15,7 +15,6 @@ import (
 	"strconv"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -39,8 +38,7 @@ type server struct {
 	file     *leaseFile
 	calls    sync.RWMutex // read-locked during each call to the storage, so that Attach can wait for them
 
-	failoverAfter atomic.Uint64         // nanoseconds; 0 without a session
-	preparation   agentwire.Preparation // of the hand-overs since the agent began to stop
+	failoverAfter atomic.Uint64 // nanoseconds; 0 without a session
 
 	mu       sync.Mutex
 	session  *session // nil before the first Attach
@@ -57,6 +55,7 @@ type session struct {
 	ctx      context.Context
 	end      context.CancelFunc
 	notify   chan struct{} // capacity 1
+	lent     chan struct{} // signals each Lend; capacity 1
 	// handingOver has, by slot, the epoch whose right has ended for a hand-over. server.mu guards it.
 	handingOver map[uint32]uint64
 }
@@ -67,9 +66,9 @@ var errSessionEnded = status.Error(codes.FailedPrecondition, "the session has en
 //
 //	cairn start --agent group=orders,socket=/run/orders.sock,endpoint=10.0.0.1:7500 ...
 //
-// Serve also creates the file LeasePath(socket). When ctx ends, it waits up to 10 seconds for the node to hand over the
-// shards that s leads, and up to 50 seconds if s prepares for that as a shard.Supervisor. No copy leads after it
-// returns. Either process may restart without the other.
+// Serve also creates the file LeasePath(socket). When ctx ends, it waits for the node to hand over the shards that s
+// leads. That ends when the hand-overs have made no progress for 10 seconds, or when the node has been silent for that
+// long. No copy leads after Serve returns. Either process may restart without the other.
 // Only this process's Unix user and root can connect to the socket.
 func Serve(ctx context.Context, socket string, s shard.Storage) error {
 	return ServeShared(ctx, socket, -1, s)
@@ -207,6 +206,10 @@ func (a *server) Lend(ctx context.Context, req *agentpb.LendRequest) (*agentpb.L
 	a.recordHandOvers(req.Changes)
 	a.file.rights.Apply(req)
 	a.publishFailoverAfter(req)
+	select {
+	case s.lent <- struct{}{}:
+	default:
+	}
 	if req.HandedOver {
 		s.end()
 	}
@@ -275,27 +278,28 @@ func (a *server) publishFailoverAfter(req *agentpb.LendRequest) {
 	a.file.wait.Store(wait)
 }
 
-// handOver asks the node to hand over all shards, and waits for the end of the session.
+// handOver asks the node to hand over all shards, and waits for the end of the session. The node decides how long the
+// hand-overs may take, as long as it answers.
 func (a *server) handOver() {
-	a.preparation.Reset()
 	a.mu.Lock()
 	a.stopping = true
 	s := a.session
 	a.mu.Unlock()
-	if s == nil {
-		return
-	}
-	s.awaitEnd(handOverTimeout)
-	if a.preparation.DeservesGrace() {
-		s.awaitEnd(agentwire.PreparationGrace)
+	for isWaiting := s != nil; isWaiting; {
+		isWaiting = s.awaitLend()
 	}
 }
 
-// awaitEnd returns when the session has ended, or the limit has passed.
-func (s *session) awaitEnd(limit time.Duration) {
-	ctx, cancel := context.WithTimeout(s.ctx, limit)
+// awaitLend waits for the next call of Lend. It returns false if the session ends first, or the node stays silent.
+func (s *session) awaitLend() bool {
+	ctx, cancel := context.WithTimeout(s.ctx, silentNodeTimeout)
 	defer cancel()
-	<-ctx.Done()
+	select {
+	case <-s.lent:
+		return true
+	case <-ctx.Done():
+		return false
+	}
 }
 
 func (a *server) startSession(req *agentpb.AttachRequest) error {
@@ -328,6 +332,7 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 		return status.Errorf(codes.Unavailable, "cannot record the node that owns the storage: %v", err)
 	}
 	a.session = &session{id: req.Session, group: req.Group, notify: make(chan struct{}, 1)}
+	a.session.lent = make(chan struct{}, 1)
 	a.session.handingOver = map[uint32]uint64{}
 	a.session.ctx, a.session.end = context.WithCancel(context.Background())
 	return nil

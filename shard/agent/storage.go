@@ -46,7 +46,6 @@ func (a *server) Confirm(ctx context.Context, req *agentpb.ConfirmRequest) (*age
 // Yield implements agentpb.AgentServer.
 func (a *server) Yield(ctx context.Context, req *agentpb.YieldRequest) (*agentpb.YieldResponse, error) {
 	p, err := a.storage.Yield(ctx, shard.ID(req.Shard), shard.Epoch(req.Epoch), agentwire.DecodeMember(req.To))
-	a.preparation.OnResult(err)
 	return &agentpb.YieldResponse{Position: agentwire.EncodePosition(p)}, err
 }
 
@@ -101,9 +100,7 @@ func (a *server) PrepareYield(
 	if !ok {
 		return a.UnimplementedAgentServer.PrepareYield(ctx, req)
 	}
-	a.preparation.OnStart()
 	err := s.PrepareYield(ctx, shard.ID(req.Shard), shard.Epoch(req.Epoch), agentwire.DecodeMember(req.To))
-	a.preparation.OnResult(err)
 	return &agentpb.PrepareYieldResponse{}, err
 }
 

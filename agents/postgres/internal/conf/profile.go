@@ -73,6 +73,7 @@ func Profile() profile.Profile {
 				"DATABASE_URL":  primaryURL,
 				"STANDBY_URL":   `postgresql://{{.Login}}@{{.Standbys}}/{{.App}}?` + verifyFull,
 			},
+			StopSeconds:  600,
 			SharedMemory: true, // for parallel queries
 			WALKey:       "wal_directory",
 		},

@@ -13,6 +13,3 @@ const WaitTimeout = 30 * 24 * time.Hour
 
 // DirectoryTimeout limits the request for the names, which any node answers from memory.
 const DirectoryTimeout = 2 * time.Second
-
-// StopTimeout limits a graceful stop, in addition to the node's own limit.
-const StopTimeout = time.Minute

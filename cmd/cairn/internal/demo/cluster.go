@@ -111,12 +111,10 @@ func (d *cluster) start(ctx context.Context, cfg node.Config) error {
 
 // stop stops all nodes concurrently.
 func (d *cluster) stop() error {
-	ctx, cancel := context.WithTimeout(context.Background(), cli.StopTimeout)
-	defer cancel()
 	errs := make([]error, len(d.nodes))
 	var wg sync.WaitGroup
 	for i, n := range d.nodes {
-		wg.Go(func() { errs[i] = n.Stop(ctx) })
+		wg.Go(func() { errs[i] = n.Stop(context.Background()) })
 	}
 	wg.Wait()
 	return errors.Join(errs...)

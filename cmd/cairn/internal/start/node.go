@@ -53,7 +53,7 @@ func runNode(ctx context.Context, e cli.Env, cfg node.Config, p *process, pprofA
 			p.endTrial()
 		case <-p.requested:
 			cfg.Logger.Info("stopping for a restart")
-			if err := stopNode(n); err != nil {
+			if err := n.Stop(context.WithoutCancel(ctx)); err != nil {
 				cfg.Logger.Warn("the node did not stop cleanly", "error", err)
 			}
 			return p.restart(ctx)
@@ -61,15 +61,9 @@ func runNode(ctx context.Context, e cli.Env, cfg node.Config, p *process, pprofA
 			return err
 		case <-ctx.Done():
 			cfg.Logger.Info("stopping")
-			return stopNode(n)
+			return n.Stop(context.WithoutCancel(ctx))
 		}
 	}
-}
-
-func stopNode(n *node.Node) error {
-	ctx, cancel := context.WithTimeout(context.Background(), cli.StopTimeout)
-	defer cancel()
-	return n.Stop(ctx)
 }
 
 // servePprof serves Go's profiles over HTTP.

@@ -52,5 +52,6 @@ pod:
         PGSSLROOTCERT: '{{.RootsFile}}'
         PGUSER: '{{.App}}'
         STANDBY_URL: postgresql://{{.Login}}@{{.Standbys}}/{{.App}}?sslmode=verify-full&sslrootcert={{query .RootsFile}}
+    stop_seconds: 600
     shared_memory: true
     wal_key: wal_directory
