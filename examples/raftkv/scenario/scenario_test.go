@@ -46,6 +46,10 @@ func TestGrowthFaultsAndRecoveries(t *testing.T) {
 		}
 	})
 	s.step("cut off a zone", func() {
+		// A move within a zone passes through four voters, which do not survive its loss (see known-problems.md).
+		c.cairn("policy", "set", "balance=off")
+		defer c.cairn("policy", "set", "balance=default")
+		s.judge.await("the end of all moves", (*sample).checkSettled)
 		mend := c.cutOff("c")
 		s.judge.awaitVerdict(verdict{lacking: shards})
 		c.must(s.load.useEachShard(t.Context()))
