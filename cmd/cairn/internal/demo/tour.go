@@ -193,7 +193,13 @@ func (t *tour) loseNode(ctx context.Context) error {
 	if err := t.kill(doomedNode, true /* forGood */); err != nil {
 		return err
 	}
-	if err := t.await(ctx, placement.checkLeaders, isLost(doomedNode), lacksCopies); err != nil {
+	err = t.await(ctx, placement.checkLeaders, isLost(doomedNode), func(p placement) error {
+		if p.voters[doomedNode] == 0 { // on a busy machine, the whole repair can fall between two looks
+			return nil
+		}
+		return lacksCopies(p)
+	})
+	if err != nil {
 		return err
 	}
 	t.table.note("other nodes have taken over the %s that %s led",
