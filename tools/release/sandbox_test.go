@@ -26,6 +26,8 @@ func sandbox(t *testing.T) string {
 	t.Parallel()
 	dir := filepath.Join(*releases, t.Name())
 	mount(t, dir, "-t", "tmpfs", "-o", "mode=755", "tmpfs")
+	// Each machine takes hundreds of megabytes, so the machines of all tests would not fit into memory together.
+	t.Cleanup(func() { run(t, exec.Command("umount", "--lazy", dir)) })
 	return dir
 }
 
