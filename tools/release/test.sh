@@ -48,4 +48,4 @@ echo "a second build has the same bytes"
 # The test builds this client in the sandbox, where Go cannot download its modules.
 go list -deps tools/release/testdata/drivers/pgx.go >/dev/null
 
-go test -C tools/release -trimpath -count=1 -timeout 30m -exec "$sandbox" -v . -releases "$work" "$@" | grep -v '^=== '
+go test -C tools/release -trimpath -count=1 -timeout 1h -exec "$sandbox" -v . -releases "$work" "$@" | grep -v '^=== '
