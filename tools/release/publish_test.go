@@ -177,7 +177,7 @@ func (p *publisher) startRegistry() {
 // pushBaseImage pushes a stand-in for Debian, whose package manager installs nothing. The test of Kubernetes covers the
 // image's PostgreSQL.
 func (p *publisher) pushBaseImage() {
-	p.run(asUser + `mkdir -p base/{bin,etc/postgresql-common}
+	p.run(asUser + `mkdir -p base/{bin,etc/postgresql-common,etc/apt/sources.list.d}
 		for program in sh dpkg-deb tar grep ls rm echo true; do
 			cp "$(type -P $program)" base/bin
 			ldd base/bin/$program | grep -o '/[^ ]*' | xargs cp --parents --target-directory base
