@@ -35,7 +35,7 @@ func (l *lan) runAnsibleRole(t *testing.T) {
 		"ANSIBLE_ROLES_PATH=" + roles + " ansible-playbook -v -i inventory playbook.yml"
 
 	must(t, checkOutput(l.shell(play+" --limit host1 2>&1 || true"), "omit --limit"))
-	out := l.run(play + " 2>&1")
+	out := l.run(play + " >play.log 2>&1 || { cat play.log >&2; exit 1; }; cat play.log")
 	if strings.Contains(out, s3Pass) || strings.Contains(out, "cairn1.") {
 		t.Errorf("the output has a secret:\n%s", out)
 	}
