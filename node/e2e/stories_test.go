@@ -62,15 +62,18 @@ func TestEventsTellOneLineForEachCause(t *testing.T) {
 	c.wantOutput("exit 0", "node drain db2 --wait")
 	c.awaitSettled()
 	c.wantLines(since,
-		fmt.Sprintf(`drained db2 in [\d.]+ m?s: %d leaders moved \(operation 1\)`, before.leaders["db2"]))
+		fmt.Sprintf(`drained db2 in [\d.]+ m?s: %d leaders? moved \(operation 1\)`, before.leaders["db2"]))
 
 	before, since = c.awaitSettled(), time.Now()
 	c.procs[4].term()
-	c.awaitOutput(fmt.Sprintf(`db5 stopped; it handed over %d shards\n`, before.leaders["db5"]), "events")
+	handedOver := fmt.Sprintf(`it handed over %d shards`, before.leaders["db5"])
+	if before.leaders["db5"] == 1 {
+		handedOver = `it handed over orders/\d+`
+	}
+	c.awaitOutput(`db5 stopped; `+handedOver+`\n`, "events")
 	c.procs[4].start()
 	c.awaitSettled()
-	c.wantLines(since, fmt.Sprintf(`db5 restarted; it handed over %d shards; it was back after [\d.]+ m?s`,
-		before.leaders["db5"]))
+	c.wantLines(since, `db5 restarted; `+handedOver+`; it was back after [\d.]+ m?s`)
 
 	before, since = c.awaitSettled(), time.Now()
 	c.wantOutput("exit 0", "node decommission db7 --wait")
