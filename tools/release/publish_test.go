@@ -106,6 +106,8 @@ func newPublisher(t *testing.T) *publisher {
 		}
 	}
 	run(t, exec.Command("ip", "link", "set", "lo", "up"))
+	// apt resolves even 127.0.0.1 only if the machine has another IPv4 address (AI_ADDRCONFIG).
+	run(t, exec.Command("ip", "address", "add", "192.0.2.1/32", "dev", "lo"))
 	p.startGitHub()
 	repository, err := filepath.Abs("../..")
 	must(t, err)
