@@ -32,7 +32,7 @@ spec:
       {{- include "cairn.pod" . | nindent 6 }}
       serviceAccountName: {{ quote $name }}
       automountServiceAccountToken: false
-      # A node hands over its leaders and stops within 60 seconds. The database may then have to save its data.
+      # A node needs up to 70 seconds to stop. Its database may need longer for a hand-over, or to save its data.
       terminationGracePeriodSeconds: {{ add 70 ($pod.stop_seconds | default 0) }}
       {{- $affinity := deepCopy .Values.affinity }}
       {{- $ourPods := dict "matchLabels" $selector }}
