@@ -276,6 +276,7 @@ func (e startError) Error() string {
 // other binaries.
 type restarter func()
 
-func (r restarter) Restart(*metapb.RestartTarget) error { r(); return nil }
-func (restarter) Binaries() []string                    { return nil }
-func (restarter) LastFailure() *metapb.RestartFailure   { return nil }
+func (r restarter) Restart(*metapb.RestartTarget) error    { r(); return nil }
+func (restarter) CheckRestart(*metapb.RestartTarget) error { return nil }
+func (restarter) Binaries() []string                       { return nil }
+func (restarter) LastFailure() *metapb.RestartFailure      { return nil }

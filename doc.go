@@ -70,9 +70,10 @@
 //	case <-ctx.Done():
 //	case err = <-node.Fatal():
 //	}
-//	stopCtx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-//	defer cancel()
-//	return errors.Join(err, node.Stop(stopCtx), db.Close())
+//	return errors.Join(err, node.Stop(context.Background()), db.Close())
+//
+// Stop needs no deadline, because it gives up on hand-overs that make no progress. A deadline can turn a slow hand-over
+// into a failover.
 //
 // # Testing
 //

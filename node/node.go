@@ -364,7 +364,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		})
 		m.placement.Stop()
 		m.ranges.Stop()
-		m.shards.HandOverAll(ctx, n.cfg.StopTimeout)
+		m.shards.Drain(ctx, n.cfg.StopTimeout)
 	}
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.StopTimeout)
 	defer cancel()

@@ -403,6 +403,14 @@ func (h deliveryHost) OwnRecord() *metapb.NodeRecord {
 	return r
 }
 
+// HandOverShards implements configsync.Host.
+func (h deliveryHost) HandOverShards(ctx context.Context) {
+	h.HandOverLeaders(ctx, h.node.cfg.StopTimeout)
+}
+
+// Now implements configsync.Host.
+func (h deliveryHost) Now() base.Instant { return h.store.Now() }
+
 // SetClusterVersion implements configsync.Host.
 func (h deliveryHost) SetClusterVersion(v base.Version) error {
 	err := h.node.disk.SetClusterVersion(v)

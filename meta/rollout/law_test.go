@@ -124,6 +124,8 @@ func (w *world) fault(number int) {
 	case number == 5 && n.id > 6 && n.member() && !slices.Contains(slices.Concat(w.ranges...), n.id):
 		w.logf("%s leaves", n)
 		n.leave()
+	case number == 6:
+		n.handOverTime = until.Sub(w.now)
 	}
 }
 

@@ -57,6 +57,9 @@ const (
 	permitTTL = 2 * time.Second
 	// maxAnswerAge is how long after sending a heartbeat a node still obeys a restart order in the response.
 	maxAnswerAge = 2 * time.Second
+	// maxHandOverAge is how long after a hand-over a node stops without another one. It outlasts the gap between two
+	// permits, so that a hand-over that keeps failing cannot hold up a restart.
+	maxHandOverAge = 10 * time.Second
 	// unsafeRetryDelay is the pause after a batch was released as unsafe, in which repairs and other rollouts can
 	// proceed.
 	unsafeRetryDelay = 10 * time.Second // varies in [time.Second, 10 * time.Second]

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/rollout"
 )
 
@@ -20,18 +21,51 @@ func TestNodeObeysOnlyCurrentTargets(t *testing.T) {
 		name    string
 		targets *metapb.Targets
 		age     time.Duration
-		want    bool
+		want    rollout.RestartStep
 	}{
-		{"for the previous start", restart(5, 1), 0, false},
-		{"from an older revision", restart(4, 2), 0, false},
-		{"in a late answer", restart(5, 2), 3 * time.Second, false},
-		{"in time", restart(5, 2), time.Second, true},
-		{"repeated", restart(5, 2), 0, false},
+		{"for the previous start", restart(5, 1), 0, rollout.NoStep},
+		{"from an older revision", restart(4, 2), 0, rollout.NoStep},
+		{"in a late answer", restart(5, 2), 3 * time.Second, rollout.NoStep},
+		{"in time", restart(5, 2), time.Second, rollout.HandOver},
+		{"repeated", restart(5, 2), 0, rollout.NoStep},
 	} {
-		if got := n.Accept(c.targets, c.age) != nil; got != c.want {
-			t.Errorf("restart %s: got %t, want %t", c.name, got, c.want)
+		now := base.Instant(time.Minute)
+		n.Accept(c.targets, now.Add(-c.age))
+		if got, _ := n.NextRestartStep(now); got != c.want {
+			t.Errorf("restart %s: got step %d, want %d", c.name, got, c.want)
 		}
 	}
+}
+
+func TestNodeStopsOnlyWithRecentPermitAndHandOver(t *testing.T) {
+	permit := &metapb.Targets{Restart: &metapb.RestartTarget{Incarnation: 1}}
+	n := rollout.NewNode(1)
+	var now base.Instant
+	want := func(step rollout.RestartStep, when string) {
+		t.Helper()
+		if got, _ := n.NextRestartStep(now); got != step {
+			t.Fatalf("%s: got step %d, want %d", when, got, step)
+		}
+	}
+	n.Accept(permit, now)
+	want(rollout.HandOver, "with the first permit")
+
+	now = now.Add(time.Minute)
+	n.OnHandedOver(now)
+	want(rollout.NoStep, "with an expired permit")
+
+	now = now.Add(time.Minute)
+	n.Accept(permit, now)
+	want(rollout.HandOver, "long after the hand-over")
+
+	n.Accept(&metapb.Targets{}, now)
+	n.OnHandedOver(now)
+	want(rollout.NoStep, "with a withdrawn permit")
+
+	now = now.Add(5 * time.Second)
+	n.Accept(permit, now)
+	want(rollout.Stop, "with a permit soon after the hand-over")
+	want(rollout.NoStep, "while it stops")
 }
 
 // play carries out actions of a story, each a verb and its arguments.

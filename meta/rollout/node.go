@@ -2,7 +2,6 @@ package rollout
 
 import (
 	"slices"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -16,7 +15,7 @@ import (
 type Node struct {
 	incarnation base.Incarnation
 	targets     *metapb.Targets
-	restarting  bool
+	restart     restartProgress
 	applied     map[string]*metapb.DocumentTarget
 	failed      map[string]failure // the last attempt, unless it succeeded
 }
@@ -32,14 +31,14 @@ func NewNode(incarnation base.Incarnation) *Node {
 	return &Node{incarnation: incarnation, applied: map[string]*metapb.DocumentTarget{}, failed: map[string]failure{}}
 }
 
-// Accept records the targets from the response to a heartbeat. age is the time since the heartbeat was sent. It ignores
-// targets that are older than the current targets. It returns a restart at most once; the caller must then hand over
-// its leaders and stop.
-func (n *Node) Accept(t *metapb.Targets, age time.Duration) *metapb.RestartTarget {
+// Accept records the targets from the response to a heartbeat that was sent at the given time. It ignores targets that
+// are older than the current targets.
+func (n *Node) Accept(t *metapb.Targets, sent base.Instant) {
 	if t == nil || t.Revision < n.targets.GetRevision() {
-		return nil
+		return
 	}
 	n.targets = t
+	n.restart.permitUntil = sent.Add(maxAnswerAge)
 	// Forget deleted documents. If one is created again, its lower version must not look like a rollback.
 	for name := range n.applied {
 		if !slices.ContainsFunc(t.Documents, func(d *metapb.DocumentTarget) bool { return d.Name == name }) {
@@ -47,23 +46,10 @@ func (n *Node) Accept(t *metapb.Targets, age time.Duration) *metapb.RestartTarge
 			delete(n.failed, name)
 		}
 	}
-	if n.restarting || t.Restart == nil || base.Incarnation(t.Restart.Incarnation) != n.incarnation ||
-		age > maxAnswerAge {
-		return nil
-	}
-	n.restarting = true
-	return t.Restart
 }
 
 // Targets returns the accepted targets, or nil.
 func (n *Node) Targets() *metapb.Targets { return n.targets }
-
-// Restarting reports whether Accept has returned a restart.
-func (n *Node) Restarting() bool { return n.restarting }
-
-// OnRestartFailed records that the node could not restart, and keeps running. The caller must report the failure, or
-// the restart is ordered again.
-func (n *Node) OnRestartFailed() { n.restarting = false }
 
 // Behind reports whether the node still has to apply any of its document targets.
 func (n *Node) Behind() bool { return slices.ContainsFunc(n.targets.GetDocuments(), n.Needs) }

@@ -318,7 +318,7 @@ func (s *step) whyNotAtTarget(b *metapb.BatchNode) (why string, refused bool) {
 	case failure.GetOpId() == s.record.OpId && failure.GetBinary() == s.wantedBinary(b.NodeId):
 		return failure.Reason, true
 	case s.pendingRestart(b) != nil:
-		return "is about to restart", false
+		return "hands over its leaders, and will then restart", false
 	}
 	if why, refused := s.whyDocumentNotInForce(b.NodeId); why != "" {
 		return why, refused

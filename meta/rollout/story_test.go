@@ -148,6 +148,8 @@ func (n *node) act(verb, argument string, duration time.Duration) error {
 		n.crash(until)
 	case "freeze":
 		n.pausedUntil = until
+	case "slow-hand-over":
+		n.handOverTime = duration
 	case "lag":
 		n.caughtUpAt = until
 	case "recover":

@@ -356,6 +356,8 @@ type node struct {
 	features         []string          // that its database supports
 	report           *metapb.NodeReport
 	restart          *metapb.RestartTarget // accepted; it is carried out at stopAt
+	handOverTime     time.Duration         // of its next hand-over
+	handedOverAt     base.Instant          // when the running hand-over ends, or 0
 	failure          *metapb.RestartFailure
 	muted            bool // its heartbeats are lost
 	traffic          *metapb.Traffic
@@ -412,6 +414,24 @@ func (n *node) start() {
 
 func (n *node) crash(until base.Instant) {
 	n.core, n.restart, n.startAt, n.pausedUntil = nil, nil, until, 0
+	n.handedOverAt = 0
+}
+
+// continueRestart does what node/configsync does.
+func (n *node) continueRestart() {
+	w := n.world
+	switch step, target := n.core.NextRestartStep(w.now); step {
+	case rollout.HandOver:
+		n.handedOverAt, n.handOverTime = w.now.Add(n.handOverTime), 0
+	case rollout.Stop:
+		n.restart, n.stopAt = target, w.in(2) // it hands over its ranges first
+	case rollout.NoStep:
+	}
+	if n.handedOverAt != 0 && w.now >= n.handedOverAt {
+		n.handedOverAt = 0
+		n.core.OnHandedOver(w.now)
+		n.continueRestart()
+	}
 }
 
 // stop carries out a restart. The launcher returns to the former binary if the new one does not come up.
@@ -445,6 +465,8 @@ func (n *node) tick() {
 		n.update(func(r *metapb.NodeRecord) { r.State = metapb.NodeState_NODE_STATE_FAILED })
 	case n.restart != nil && w.now >= n.stopAt:
 		n.stop()
+	case n.handedOverAt != 0:
+		n.continueRestart()
 	}
 	n.observe()
 	if n.core != nil && w.now >= n.pausedUntil {
@@ -516,9 +538,8 @@ func (n *node) onAnswer(m message) {
 	if n.core == nil || m.Incarnation != n.incarnation || w.now < n.pausedUntil {
 		return
 	}
-	if restart := n.core.Accept(m.targets, w.now.Sub(m.sent)); restart != nil {
-		n.restart, n.stopAt = restart, w.in(2) // it hands over its leaders first
-	}
+	n.core.Accept(m.targets, m.sent)
+	n.continueRestart()
 	n.report = &metapb.NodeReport{Revision: n.core.Targets().Revision}
 	for _, t := range n.core.Targets().Documents {
 		switch {

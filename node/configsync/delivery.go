@@ -10,6 +10,7 @@
 //	secrets.go    applying a secret that has changed
 //	stored.go     what the node remembers across restarts
 //	inspect.go    the report
+//	restart.go    restarting the node
 //	handover.go   leaders that need a restart for their settings
 //	file.go       a receiver that keeps a file current
 package configsync
@@ -46,6 +47,8 @@ type Receiver struct {
 
 // Process restarts the process that runs the node.
 type Process interface {
+	// CheckRestart returns an error if Restart is bound to fail. It changes nothing.
+	CheckRestart(*metapb.RestartTarget) error
 	// Restart stops the node gracefully and starts it again, with the binary of the target if it names one. It returns
 	// before the node stops. After an error the node continues.
 	Restart(*metapb.RestartTarget) error
@@ -65,6 +68,10 @@ type Host interface {
 	IsRecovering() bool
 	// SetClusterVersion stores the finalized version.
 	SetClusterVersion(base.Version) error
+	// HandOverShards hands over the shards that the node leads, as far as that is possible, and waits for the result.
+	HandOverShards(context.Context)
+	// Now returns the time on the node's monotonic clock.
+	Now() base.Instant
 }
 
 // Config configures Delivery.
@@ -151,30 +158,14 @@ func (d *Delivery) OnTargets(t *metapb.Targets, age time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	previous := d.core.Targets()
-	if restart := d.core.Accept(t, age); restart != nil && d.cfg.Process != nil {
-		d.wg.Go(func() { d.restart(restart) })
-	}
+	d.core.Accept(t, d.cfg.Host.Now().Add(-age))
+	d.continueRestart()
 	t = d.core.Targets()
 	if t.GetRevision() != previous.GetRevision() || len(t.GetRollouts()) > 0 || d.core.Behind() {
 		select {
 		case d.wake <- struct{}{}:
 		default:
 		}
-	}
-}
-
-func (d *Delivery) restart(t *metapb.RestartTarget) {
-	d.recordEvent(t.OpId, clusterpb.Detail_DETAIL_RESTARTING, "restarting for operation %d", t.OpId)
-	if err := d.cfg.Process.Restart(t); err != nil {
-		d.recordEvent(t.OpId, clusterpb.Detail_DETAIL_FAILED, "cannot restart: %v", err)
-		d.withLock(func() {
-			d.core.OnRestartFailed()
-			d.restartFailure = &metapb.RestartFailure{
-				OpId:   t.OpId,
-				Binary: t.Binary,
-				Reason: clip("cannot restart: " + err.Error()),
-			}
-		})
 	}
 }
 

@@ -187,6 +187,27 @@ func TestSlowPreparationDelaysStopOfAgent(t *testing.T) {
 	c.wantHandOver()
 }
 
+func TestRestartWaitsIfNodeFailsDuringSlowPreparation(t *testing.T) {
+	c := startSlow(t, "PrepareYield", 3*time.Minute, "")
+	c.wantOutput("started operation", "restart --nodes db1"+quick)
+	<-c.started
+	c.procs[2].kill()
+	mustDo(t, <-c.results)
+	c.awaitOutput(`led +db2`, "shard show orders/0")
+	c.awaitOutput("db1 is not safe to stop", "op ls")
+	if c.nodesThatLogged("stopping for a restart") > 0 {
+		t.Fatal("db1 has stopped while db3 was down")
+	}
+	c.procs[2].start()
+	c.awaitOutput("1 of 1 nodes changed", "op ls --all")
+}
+
+func TestRestartOutlastsRefusedPreparations(t *testing.T) {
+	c := startSlow(t, "", 0, "")
+	c.locked(func() { c.refusal = errors.New("the checkpoint has failed") })
+	c.roll("1 of 1 nodes changed", "restart --nodes db1"+quick)
+}
+
 func TestRefusedPreparationsDelayNoStop(t *testing.T) {
 	c := startSlow(t, "", 0, "")
 	c.locked(func() { c.refusal = errors.New("the checkpoint has failed") })

@@ -44,7 +44,7 @@ func (a *agentCopies) CountRequests(id shard.ID, requests uint64) {
 
 // HandOver implements agentclient.Copies.
 func (a *agentCopies) HandOver(ctx context.Context) {
-	drainUnlessStalled(ctx, agentDrainTimeout, func() []*localCopy { return a.registry.ofGroup(a.group) })
+	drain(ctx, processDrainTimeout, func() []*localCopy { return a.registry.ofGroup(a.group) })
 }
 
 // FailoverAfter implements agentclient.Copies.

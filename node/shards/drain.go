@@ -9,34 +9,41 @@ import (
 	"github.com/cairndb/cairn/internal/stall"
 )
 
-// drain prepares copies for the stop of their node or storage. It hands over the shards that they lead, as far as other
-// copies can take over, and then takes them out of their in-sync sets. It calls copies again for each round.
-// It tries a copy that has refused to take over only once.
-func drain(ctx context.Context, copies func() []*localCopy) {
+// drain prepares copies for the stop of their node or storage. It hands over the shards that they lead, and then takes
+// them out of their in-sync sets. It gives up when it has made no progress for limit.
+func drain(ctx context.Context, limit time.Duration, copies func() []*localCopy) {
+	ctx, cancel := withDrainTimeout(ctx, limit, copies)
+	defer cancel()
+	if handOverAll(ctx, copies) {
+		leaveSets(ctx, agentwire.ConvertAll(copies(), func(c *localCopy) *inSyncSet { return &c.inSync }))
+	}
+}
+
+// handOverAll hands over the shards that the copies lead, as far as other copies can take over. It calls copies again
+// for each round, and tries a copy that has refused to take over only once. It returns false if ctx has ended first.
+func handOverAll(ctx context.Context, copies func() []*localCopy) bool {
 	for began := time.Now(); ctx.Err() == nil; {
 		inProgress := false
 		for _, c := range copies() {
 			inProgress = c.handOver.start(ctx, began, nil /* filter */) || inProgress
 		}
 		if !inProgress {
-			leaveSets(ctx, agentwire.ConvertAll(copies(), func(c *localCopy) *inSyncSet { return &c.inSync }))
-			return
+			return true
 		}
 		select {
 		case <-time.After(handOverPoll):
 		case <-ctx.Done():
 		}
 	}
+	return false
 }
 
-// drainUnlessStalled is like drain, but gives up when the hand-overs have made no progress for limit. A fixed limit
-// would turn the stop of a large database into a failover, which can lose asynchronous writes.
-func drainUnlessStalled(ctx context.Context, limit time.Duration, copies func() []*localCopy) {
+// withDrainTimeout returns a context that ends when the hand-overs of the copies have made no progress for limit. A
+// fixed limit would turn the stop of a large database into a failover, which can lose asynchronous writes.
+func withDrainTimeout(ctx context.Context, limit time.Duration, copies func() []*localCopy) (context.Context, func()) {
 	p := drainProgress{fewestLeaders: math.MaxInt, firstPreparations: map[*localCopy]time.Time{}}
 	p.advances(copies())
-	ctx, cancel := stall.WithTimeout(ctx, limit, func(context.Context) bool { return p.advances(copies()) })
-	defer cancel()
-	drain(ctx, copies)
+	return stall.WithTimeout(ctx, limit, func(context.Context) bool { return p.advances(copies()) })
 }
 
 // drainProgress recognizes the progress of a drain. Each shard can contribute only a finite amount, so a storage that

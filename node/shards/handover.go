@@ -312,7 +312,7 @@ func (h *handOver) acquireSlot(ctx context.Context) bool {
 	weight := int64(1)
 	if c.group.IsDataless() {
 		weight = idleHandOvers
-		if c.host.stopping.Load() || h.successors.ownObstacle() != "" {
+		if c.host.stopsSoon() || h.successors.ownObstacle() != "" {
 			weight /= ownerHandOvers
 		}
 	} else if c.host.store.Rate(c.id) > 0 {

@@ -54,7 +54,9 @@ type host struct {
 	handOvers *semaphore.Weighted // see handOver.acquireSlot
 	policies  atomic.Pointer[[]*metapb.PolicyRecord]
 	bytes     atomic.Int64 // total size of all copies
-	stopping  atomic.Bool  // HandOverAll was called
+
+	stopping     atomic.Bool // Shards.Drain was called
+	handsOverAll atomic.Bool // Shards.HandOverLeaders is running
 
 	ctx context.Context // ends in Stop
 	wg  sync.WaitGroup  // the goroutines for which Stop waits
@@ -146,9 +148,12 @@ func (h *host) hasOwners() bool {
 	return slices.ContainsFunc(h.groups, func(g *localGroup) bool { return g.IsDataless() })
 }
 
+// stopsSoon reports whether this node is stopping, or will stop once it has handed over its shards.
+func (h *host) stopsSoon() bool { return h.stopping.Load() || h.handsOverAll.Load() }
+
 // isDraining reports whether this node has to give up all of its leaders.
 func (h *host) isDraining() bool {
-	return h.stopping.Load() || slices.ContainsFunc(h.nodes.Nodes(), func(n *metapb.NodeRecord) bool {
+	return h.stopsSoon() || slices.ContainsFunc(h.nodes.Nodes(), func(n *metapb.NodeRecord) bool {
 		return base.NodeID(n.NodeId) == h.node && n.Draining
 	})
 }

@@ -166,9 +166,9 @@ const (
 	// overflow. maxServiceFailure limits the characters of a failure, which events and obstacles repeat.
 	maxServiceLoad    = 1_000_000
 	maxServiceFailure = 200
-	// agentDrainTimeout is how long the hand-overs of a stopping agent may make no progress. The agent may then stop,
-	// and its remaining shards fail over.
-	agentDrainTimeout = 10 * time.Second
+	// processDrainTimeout is how long the hand-overs of a stopping agent, or of another process with owners, may make
+	// no progress. That process may then stop, and its remaining shards fail over.
+	processDrainTimeout = 10 * time.Second
 	// handOverPoll is the interval at which a stopping node looks for shards that it still leads.
 	handOverPoll = 50 * time.Millisecond // varies in [10 * time.Millisecond, 200 * time.Millisecond]
 	// handOverSlotTimeout is the longest time for which a hand-over delays others. A hand-over that takes longer is

@@ -174,7 +174,7 @@ func (v *service) receive(req *clusterpb.OwnRequest) (_ *serviceSession, wait ti
 	if req.Stopping && !session.stopping {
 		session.stopping = true
 		go func() {
-			drain(session.ctx, func() []*localCopy { return v.registry.ofGroup(v.group) })
+			drain(session.ctx, processDrainTimeout, func() []*localCopy { return v.registry.ofGroup(v.group) })
 			session.handedOver.Store(true)
 			signal(v.changed)
 		}()

@@ -141,7 +141,7 @@ func (s *Shards) Stop() {
 }
 
 // StopOwners cancels the functions of the shards that the node could not hand over, and waits for them. It returns an
-// error if one of them does not return. Call it after HandOverAll.
+// error if one of them does not return. Call it after Drain.
 func (s *Shards) StopOwners(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, ownerStopTimeout)
 	defer cancel()

@@ -41,12 +41,22 @@ func (s *Shards) PreparesHandOver(id base.RangeID) bool {
 	return ok
 }
 
-// HandOverAll transfers the leadership of all shards that this node leads. It returns when no remaining shard has a
-// copy that could take over, when the hand-overs have made no progress for limit, or when ctx ends. The node is about
-// to stop, so its copies also leave their in-sync sets.
-func (s *Shards) HandOverAll(ctx context.Context, limit time.Duration) {
+// HandOverLeaders transfers the leadership of all shards that this node leads. It returns when no remaining shard has a
+// copy that could take over, when the hand-overs have made no progress for limit, or when ctx ends. The copies keep
+// following, and may lead again. It must not be called concurrently with itself.
+func (s *Shards) HandOverLeaders(ctx context.Context, limit time.Duration) {
+	s.host.handsOverAll.Store(true)
+	defer s.host.handsOverAll.Store(false)
+	ctx, cancel := withDrainTimeout(ctx, limit, s.registry.all)
+	defer cancel()
+	handOverAll(ctx, s.registry.all)
+}
+
+// Drain is like HandOverLeaders, but for a node that stops. Its copies also leave their in-sync sets, and never lead
+// again.
+func (s *Shards) Drain(ctx context.Context, limit time.Duration) {
 	s.host.stopping.Store(true)
-	drainUnlessStalled(ctx, limit, s.registry.all)
+	drain(ctx, limit, s.registry.all)
 }
 
 // HandOverForRestart starts to hand over shards of a group, so that their copies on this node can restart. It skips a

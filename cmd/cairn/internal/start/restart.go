@@ -87,15 +87,21 @@ type process struct {
 	checkSettings func() error
 }
 
-// Restart implements configsync.Process.
-func (p *process) Restart(t *metapb.RestartTarget) error {
+// CheckRestart implements configsync.Process.
+func (p *process) CheckRestart(t *metapb.RestartTarget) error {
 	if err := p.checkSettings(); err != nil {
 		return err
 	}
-	if t.Binary != "" && t.Binary != p.launcher {
-		if err := checkBinary(p.binaries, t.Binary); err != nil {
-			return err
-		}
+	if t.Binary == "" || t.Binary == p.launcher {
+		return nil
+	}
+	return checkBinary(p.binaries, t.Binary)
+}
+
+// Restart implements configsync.Process.
+func (p *process) Restart(t *metapb.RestartTarget) error {
+	if err := p.CheckRestart(t); err != nil { // the files may have changed during the hand-over
+		return err
 	}
 	l, _ := readLaunch(p.store) // an unreadable file is overwritten below
 	l.Operation, l.Target, l.Failure = t.OpId, t.Binary, ""

@@ -88,9 +88,7 @@ func serve(ctx context.Context, args []string) error {
 		return err // Stop could block on a failed disk
 	case <-ctx.Done():
 	}
-	stopping, cancel := context.WithTimeout(context.Background(), 20*time.Second)
-	defer cancel()
-	return errors.Join(node.Stop(stopping), db.Close())
+	return errors.Join(node.Stop(context.WithoutCancel(ctx)), db.Close())
 }
 
 // request reads or writes one key.

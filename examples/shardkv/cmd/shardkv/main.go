@@ -214,9 +214,7 @@ func withNode(cfg cairn.Config, group, advertise string) func(context.Context, *
 			return err // Stop could block on a failed disk
 		case <-ctx.Done():
 		}
-		stopping, cancel := context.WithTimeout(context.Background(), 20*time.Second)
-		defer cancel()
-		if err := node.Stop(stopping); err != nil || context.Cause(ctx) != errRestart {
+		if err := node.Stop(context.WithoutCancel(ctx)); err != nil || context.Cause(ctx) != errRestart {
 			return err
 		}
 		return errRestart
