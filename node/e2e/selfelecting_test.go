@@ -34,8 +34,8 @@ func startProbed(t *testing.T, mode desc.Mode, nodes int) *probed {
 	needMachines(t)
 	c := &probed{mode: mode, shared: t.TempDir()}
 	c.witnessed = &witnessed{sites: &sites{cluster: &cluster{t: t}, machines: machines{}}, sockets: shortDir(t)}
-	for range nodes {
-		c.addMachine()
+	for i := range nodes {
+		c.addMachine(fmt.Sprint("z", i+1))
 	}
 	c.waitReplicated(3)
 	c.awaitOutput(fmt.Sprintf(`(?s)(active.*){%d}`, nodes), "node ls")
@@ -49,7 +49,7 @@ func startSelfElecting(t *testing.T, nodes, copies int) *probed {
 	return c
 }
 
-func (c *probed) addMachine() {
+func (c *probed) addMachine(zone string) {
 	number := len(c.procs) + 1
 	name := fmt.Sprint("db", number)
 	m := world.AddMachine(name, netip.AddrFrom4([4]byte{10, 0, 0, byte(number)}))
@@ -65,7 +65,7 @@ func (c *probed) addMachine() {
 		a.args, socket = append(a.args, "--owners", "orders"), socket+"orders"
 	}
 	p := newProc(c.t, name, m.IP.String()+":7400", "--insecure", "--name", name, "--bootstrap-expect", "3",
-		"--locality", fmt.Sprint("zone=z", number), "--join", "10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400",
+		"--locality", "zone="+zone, "--join", "10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400",
 		"--agent", fmt.Sprintf("group=orders,socket=%s,endpoint=%s", socket, endpoint))
 	p.env = a.env
 	c.procs, c.agents, c.machines[p] = append(c.procs, p), append(c.agents, a), m
@@ -528,6 +528,31 @@ func TestSelfElectingMemberThatMayHaveStartedIsDeletedAfterItsRemoval(t *testing
 	c.must("policy set orders constraints=-zone=z3")
 	c.awaitCopies("db1", "db2", "db4")
 	c.awaitHealth(2)
+}
+
+// A copy moves from db3 to db4, and their zone fails while both vote. The slow links prolong that moment. Each
+// acknowledged write is also on db1 or db2, so the recovery loses none.
+func TestSelfElectingShardRecoversFromLossOfZoneDuringMove(t *testing.T) {
+	c := startSelfElecting(t, 3, 3)
+	c.must("policy set balance=off")
+	c.addMachine("z3")
+	c.awaitOutput(`(?s)(active.*){4}`, "node ls")
+	for _, p := range c.procs[1:] {
+		c.machines[c.procs[0]].LinkTo(c.machines[p]).Delay = 100 * time.Millisecond
+	}
+	c.must("shard move orders/0 --to db1,db2,db4")
+	for end := time.Now().Add(time.Minute); !desc.Joint(c.descriptor()); <-time.After(10 * time.Millisecond) {
+		if time.Now().After(end) {
+			t.Fatalf("the swap has not started: %s", desc.Format(c.descriptor()))
+		}
+	}
+	for _, p := range slices.Concat(c.procs[2:], c.agents[2:]) {
+		p.kill()
+	}
+	c.wantWrites("with two of four voters", false)
+	c.wantOutput("cairn shard recover orders/0", "shard show orders/0")
+	c.must(recoverShard)
+	c.wantService("after the recovery")
 }
 
 func TestSelfElectingShardWithOneCopyMovesUnderLoad(t *testing.T) {

@@ -45,7 +45,7 @@ func (m *Member) reconcile(f Facts) Step {
 	unwanted := unwantedMembers(f)
 	m.swap.observe(f.Now, desc.Joint(f.Descriptor) || len(unwanted) > 0)
 	for _, r := range f.Descriptor.Replicas {
-		if p := f.Local.progressOf(desc.MemberID(r)); shouldVote(r) && !p.Voter && p.CaughtUp {
+		if p := f.Local.progressOf(desc.MemberID(r)); shouldVote(r) && !p.Voter && p.CaughtUp && !m.doubts(f, r) {
 			return changeOf(f, Promote, r)
 		}
 	}
@@ -65,6 +65,13 @@ func (m *Member) reconcile(f Facts) Step {
 		step.Reason = cmp.Or(waitReason, step.Reason)
 	}
 	return step
+}
+
+// doubts reports whether a learner's promotion should wait during a swap, because its node is down. The database may
+// need seconds to notice a failure of that machine. If the outgoing voter has failed with it, as in the loss of their
+// zone, the promotion would leave the shard without a quorum.
+func (m *Member) doubts(f Facts, r *metapb.Replica) bool {
+	return f.isDown(r) && m.swap.running && m.swap.lasted(f.Now) < swapPatience
 }
 
 // unwantedMembers returns the members that have no replica, or an outgoing or displaced one. It omits the leader, which
