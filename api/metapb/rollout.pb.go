@@ -1138,7 +1138,7 @@ type NodeReport struct {
 	CanRestart     bool                   `protobuf:"varint,7,opt,name=can_restart,json=canRestart,proto3" json:"can_restart,omitempty"`
 	Binaries       []string               `protobuf:"bytes,8,rep,name=binaries,proto3" json:"binaries,omitempty"`                                   // versions that the node can start
 	RestartFailure *RestartFailure        `protobuf:"bytes,9,opt,name=restart_failure,json=restartFailure,proto3" json:"restart_failure,omitempty"` // of the last restart
-	Recovering     bool                   `protobuf:"varint,10,opt,name=recovering,proto3" json:"recovering,omitempty"`                             // a copy that does not work yet makes progress, for example with a crash recovery
+	Recovering     bool                   `protobuf:"varint,10,opt,name=recovering,proto3" json:"recovering,omitempty"`                             // a copy makes progress with a crash recovery, a hand-over or other slow work
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }

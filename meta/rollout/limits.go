@@ -8,7 +8,7 @@ const (
 	// goodWindows windows. A window has ten heartbeats with defaultBake, and one with minBake.
 	defaultBake = 30 * time.Second
 	minBake     = 3 * time.Second
-	// defaultDeadline leaves time for a reboot. The deadline starts again while a database reports that it recovers.
+	// defaultDeadline leaves time for a reboot. The deadline starts again while a database recovers or hands over.
 	defaultDeadline = 10 * time.Minute
 	// maxDuration limits all durations in a policy, so that they cannot overflow.
 	maxDuration = 366 * 24 * time.Hour

@@ -51,5 +51,9 @@ func (n *Node) OnHandedOver(now base.Instant) {
 // or the restart is ordered again.
 func (n *Node) OnRestartFailed() { n.restart = restartProgress{} }
 
+// HandingOver reports whether the step HandOver is running. The caller must end that step if it makes no progress, so
+// the node reports it as progress, and it does not count against the rollout's deadline.
+func (n *Node) HandingOver() bool { return n.restart.running == HandOver }
+
 // Restarting reports whether the step Stop has started.
 func (n *Node) Restarting() bool { return n.restart.running == Stop }

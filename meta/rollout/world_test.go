@@ -478,7 +478,7 @@ func (n *node) heartbeat() *metapb.HeartbeatRequest {
 	n.seq++
 	r := &metapb.NodeReport{Revision: n.report.Revision, Documents: n.report.Documents, Checks: n.report.Checks,
 		CanRestart: true, Binaries: n.world.binaries, Restarting: n.core.Restarting(), RestartFailure: n.failure}
-	r.Recovering = n.world.now < n.recoversUntil
+	r.Recovering = n.world.now < n.recoversUntil || n.core.HandingOver()
 	if n.hasFlaw("sick") {
 		r.Problem = "out of memory"
 	}

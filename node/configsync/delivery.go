@@ -182,6 +182,7 @@ func (d *Delivery) Report() *metapb.NodeReport {
 	defer d.mu.Unlock()
 	r := proto.CloneOf(d.report)
 	r.Restarting, r.CanRestart, r.RestartFailure = d.core.Restarting(), d.cfg.Process != nil, d.restartFailure
+	r.Recovering = r.Recovering || d.core.HandingOver()
 	return r
 }
 

@@ -202,6 +202,12 @@ func TestRestartWaitsIfNodeFailsDuringSlowPreparation(t *testing.T) {
 	c.awaitOutput("1 of 1 nodes changed", "op ls --all")
 }
 
+func TestSlowPreparationOfRestartCompletes(t *testing.T) {
+	c := startSlow(t, "PrepareYield", 3*time.Minute, "")
+	c.roll("1 of 1 nodes changed", "restart --nodes db1 --deadline 1m"+quick)
+	c.wantHandOver()
+}
+
 func TestRestartOutlastsRefusedPreparations(t *testing.T) {
 	c := startSlow(t, "", 0, "")
 	c.locked(func() { c.refusal = errors.New("the checkpoint has failed") })
