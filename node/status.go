@@ -403,9 +403,9 @@ func (h deliveryHost) OwnRecord() *metapb.NodeRecord {
 	return r
 }
 
-// HandOverShards implements configsync.Host.
-func (h deliveryHost) HandOverShards(ctx context.Context) {
-	h.HandOverLeaders(ctx, h.node.cfg.StopTimeout)
+// HandOverLeaders implements configsync.Host.
+func (h deliveryHost) HandOverLeaders(ctx context.Context) {
+	h.Shards.HandOverLeaders(ctx, h.node.cfg.StopTimeout)
 }
 
 // Now implements configsync.Host.

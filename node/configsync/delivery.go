@@ -68,8 +68,8 @@ type Host interface {
 	IsRecovering() bool
 	// SetClusterVersion stores the finalized version.
 	SetClusterVersion(base.Version) error
-	// HandOverShards hands over the shards that the node leads, as far as that is possible, and waits for the result.
-	HandOverShards(context.Context)
+	// HandOverLeaders hands over the shards that the node leads, as far as that is possible, and waits for the result.
+	HandOverLeaders(context.Context)
 	// Now returns the time on the node's monotonic clock.
 	Now() base.Instant
 }

@@ -100,7 +100,7 @@ func (*node) OwnRecord() *metapb.NodeRecord        { return &metapb.NodeRecord{N
 func (*node) IsRecovering() bool                   { return false }
 func (*node) Problem() string                      { return "" }
 func (*node) SetClusterVersion(base.Version) error { return nil }
-func (*node) HandOverShards(context.Context)       {}
+func (*node) HandOverLeaders(context.Context)      {}
 func (*node) Now() base.Instant                    { return 0 }
 
 func (n *node) Range(_ context.Context, _ base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {

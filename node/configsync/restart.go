@@ -26,7 +26,7 @@ func (d *Delivery) handOverForRestart(t *metapb.RestartTarget) {
 		d.failRestart(t, err)
 		return
 	}
-	d.cfg.Host.HandOverShards(d.ctx)
+	d.cfg.Host.HandOverLeaders(d.ctx)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.core.OnHandedOver(d.cfg.Host.Now())
