@@ -2,12 +2,14 @@ package e2e
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -540,6 +542,14 @@ func TestSelfElectingShardRecoversFromLossOfZoneDuringMove(t *testing.T) {
 	for _, p := range c.procs[1:] {
 		c.machines[c.procs[0]].LinkTo(c.machines[p]).Delay = 100 * time.Millisecond
 	}
+	ackedBefore := len(c.acked)
+	writing, stop := context.WithCancel(t.Context())
+	var client sync.WaitGroup
+	client.Go(func() {
+		for ; writing.Err() == nil; <-time.After(time.Millisecond) {
+			c.put(time.Second)
+		}
+	})
 	c.must("shard move orders/0 --to db1,db2,db4")
 	for end := time.Now().Add(time.Minute); !desc.Joint(c.descriptor()); <-time.After(10 * time.Millisecond) {
 		if time.Now().After(end) {
@@ -548,6 +558,11 @@ func TestSelfElectingShardRecoversFromLossOfZoneDuringMove(t *testing.T) {
 	}
 	for _, p := range slices.Concat(c.procs[2:], c.agents[2:]) {
 		p.kill()
+	}
+	stop()
+	client.Wait()
+	if len(c.acked) == ackedBefore {
+		t.Fatal("no write was acknowledged during the move")
 	}
 	c.wantWrites("with two of four voters", false)
 	c.wantOutput("cairn shard recover orders/0", "shard show orders/0")
