@@ -356,6 +356,7 @@ func (n *Node) Stop(ctx context.Context) error {
 	n.stopping.Store(true)
 	n.server.SetServing(false)
 	m := n.member.Load()
+	var skipped []base.RangeID // their shards still serve, so their leadership cannot move
 	if m != nil {
 		m.events.Record(&clusterpb.Event{
 			Kind:    clusterpb.Kind_KIND_HEALTH,
@@ -364,13 +365,13 @@ func (n *Node) Stop(ctx context.Context) error {
 		})
 		m.placement.Stop()
 		m.ranges.Stop()
-		m.shards.Drain(ctx, n.cfg.StopTimeout)
+		skipped = m.shards.Drain(ctx, n.cfg.StopTimeout)
 	}
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.StopTimeout)
 	defer cancel()
 	if m != nil {
 		_ = m.shards.StopOwners(ctx) // before their ranges move; the second call below reports the error
-		m.store.HandOver(ctx)
+		m.store.HandOver(ctx, skipped...)
 		m.router.Drain(ctx)
 	}
 	n.cancel()

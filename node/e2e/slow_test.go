@@ -31,6 +31,7 @@ type slowCluster struct {
 	mu      sync.Mutex
 	isSlow  bool
 	refusal error // of each PrepareYield
+	hangs   bool  // each PrepareYield waits until it is cancelled
 }
 
 // slowDB is the sample database with one slow method, which reports its progress. A cancelled call loses its work.
@@ -85,7 +86,12 @@ func (db *slowDB) Follow(ctx context.Context, c shard.Copy) error {
 }
 
 func (db *slowDB) PrepareYield(ctx context.Context, _ shard.ID, _ shard.Epoch, _ shard.Member) (err error) {
-	db.cluster.locked(func() { err = db.cluster.refusal })
+	var hangs bool
+	db.cluster.locked(func() { err, hangs = db.cluster.refusal, db.cluster.hangs })
+	if hangs {
+		<-ctx.Done()
+		return ctx.Err()
+	}
 	return cmp.Or(err, db.work(ctx, "PrepareYield"))
 }
 
@@ -212,6 +218,25 @@ func TestRestartOutlastsRefusedPreparations(t *testing.T) {
 	c := startSlow(t, "", 0, "")
 	c.locked(func() { c.refusal = errors.New("the checkpoint has failed") })
 	c.roll("1 of 1 nodes changed", "restart --nodes db1"+quick)
+}
+
+// The longer a node runs after the rollout has permitted its stop, the likelier it is that another node has failed.
+func TestRestartDoesNotRepeatHungPreparation(t *testing.T) {
+	c := startSlow(t, "", 0, "")
+	c.locked(func() { c.hangs = true })
+	c.wantOutput("started operation", "restart --nodes db1"+quick)
+	awaitLog := func(text string, count int) time.Time {
+		c.eventually(3*time.Minute, func() error {
+			if strings.Count(c.procs[0].log.String(), text) < count {
+				return fmt.Errorf("db1 has not logged %q %d times", text, count)
+			}
+			return nil
+		})
+		return time.Now()
+	}
+	permittedAt := awaitLog("stopping for a restart", 1)
+	wantWithin(t, "the stop", awaitLog("node started", 2).Sub(permittedAt), 5*time.Second)
+	c.awaitOutput("1 of 1 nodes changed", "op ls --all")
 }
 
 func TestRefusedPreparationsDelayNoStop(t *testing.T) {

@@ -58,7 +58,7 @@ type drainProgress struct {
 func (p *drainProgress) advances(copies []*localCopy) bool {
 	leaders, isPreparing := 0, false
 	for _, c := range copies {
-		if c.descriptor().GetShardLeader().GetNodeId() == uint64(c.host.node) {
+		if c.isListedAsLeader() {
 			leaders++
 		}
 		c.mu.Lock()
@@ -72,4 +72,9 @@ func (p *drainProgress) advances(copies []*localCopy) bool {
 	hasFewerLeaders := leaders < p.fewestLeaders
 	p.fewestLeaders = min(p.fewestLeaders, leaders)
 	return hasFewerLeaders || isPreparing
+}
+
+// isListedAsLeader reports whether the descriptor names the copy's node as the shard's leader.
+func (c *copyState) isListedAsLeader() bool {
+	return c.descriptor().GetShardLeader().GetNodeId() == uint64(c.host.node)
 }

@@ -38,6 +38,8 @@ type handOver struct {
 	// preparingSince is when the running call of PrepareYield has started, or zero. The request does not expire
 	// meanwhile. copy.mu guards it.
 	preparingSince time.Time
+	// abandonedAt is when Shards.HandOverLeaders has last given up on the shard. copy.mu guards it.
+	abandonedAt time.Time
 }
 
 // successor returns the replica that should lead, or 0. copy.mu is held.
@@ -74,6 +76,26 @@ func (h *handOver) request(to base.ReplicaID, forced bool) bool {
 
 // onLeadershipLost ends the request. copy.mu is held.
 func (h *handOver) onLeadershipLost() { h.target = 0 }
+
+// abandon records that the hand-overs have made no progress, if this node still leads the shard.
+func (h *handOver) abandon() {
+	c := h.copy
+	if !c.isListedAsLeader() {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	h.abandonedAt = time.Now()
+}
+
+// isAbandoned reports whether abandon has recorded a failure within abandonMemory, and this node still leads the shard.
+func (h *handOver) isAbandoned() bool {
+	c := h.copy
+	c.mu.Lock()
+	isRecent := time.Since(h.abandonedAt) < abandonMemory
+	c.mu.Unlock()
+	return isRecent && c.isListedAsLeader()
+}
 
 // checkAll asks all other copies whether they could take over, if this node leads the shard. It returns the time since
 // which their answers count.

@@ -125,6 +125,9 @@ const (
 	// prepareTimeout is how long PrepareYield and PrepareCut may make no progress. They may write a large buffer pool
 	// to disk.
 	prepareTimeout = time.Minute
+	// abandonMemory is how long a node that stops skips a shard that it has failed to hand over. A restart follows its
+	// hand-overs within ten seconds, or repeats them.
+	abandonMemory = 15 * time.Second
 	// planTimeout limits SplitKey and the allocation of IDs, so that an operator's request gets the reason in time.
 	planTimeout = 4 * time.Second
 	// reshardLongPoll is how long a request about a split or merge waits for news. A node cancels PrepareCut if the

@@ -49,14 +49,32 @@ func (s *Shards) HandOverLeaders(ctx context.Context, limit time.Duration) {
 	defer s.host.handsOverAll.Store(false)
 	ctx, cancel := withDrainTimeout(ctx, limit, s.registry.all)
 	defer cancel()
-	handOverAll(ctx, s.registry.all)
+	if handOverAll(ctx, s.registry.all) {
+		return
+	}
+	for _, c := range s.registry.all() {
+		c.handOver.abandon()
+	}
 }
 
 // Drain is like HandOverLeaders, but for a node that stops. Its copies also leave their in-sync sets, and never lead
 // again.
-func (s *Shards) Drain(ctx context.Context, limit time.Duration) {
+//
+// It skips the shards on which HandOverLeaders has just given up, and returns their ranges. Another attempt would
+// probably fail too, and would delay a restart beyond the check that has permitted it.
+func (s *Shards) Drain(ctx context.Context, limit time.Duration) (skipped []base.RangeID) {
 	s.host.stopping.Store(true)
-	drain(ctx, limit, s.registry.all)
+	abandoned := map[*localCopy]bool{}
+	for _, c := range s.registry.all() {
+		if c.handOver.isAbandoned() {
+			abandoned[c] = true
+			skipped = append(skipped, c.id)
+		}
+	}
+	drain(ctx, limit, func() []*localCopy {
+		return slices.DeleteFunc(s.registry.all(), func(c *localCopy) bool { return abandoned[c] })
+	})
+	return skipped
 }
 
 // HandOverForRestart starts to hand over shards of a group, so that their copies on this node can restart. It skips a

@@ -34,11 +34,14 @@ func (h *handover) onLeadershipLost(id base.RangeID) {
 
 // HandOver transfers the leadership of every range that this node leads to the reachable voter with the longest log. It
 // returns when ctx ends, or when the node leads only ranges that have no such voter. Its cost depends only on the
-// number of ranges that this node leads.
-func (s *Store) HandOver(ctx context.Context) {
+// number of ranges that this node leads. It leaves the ranges in except alone.
+func (s *Store) HandOver(ctx context.Context, except ...base.RangeID) {
 	defer s.handover.Store(nil)
 	for ctx.Err() == nil {
 		h := &handover{pending: s.successors(ctx), done: make(chan struct{})}
+		for _, id := range except {
+			delete(h.pending, id)
+		}
 		if len(h.pending) == 0 {
 			return
 		}
