@@ -45,7 +45,8 @@ func (m *Member) reconcile(f Facts) Step {
 	unwanted := unwantedMembers(f)
 	m.swap.observe(f.Now, desc.Joint(f.Descriptor) || len(unwanted) > 0)
 	for _, r := range f.Descriptor.Replicas {
-		if p := f.Local.progressOf(desc.MemberID(r)); shouldVote(r) && !p.Voter && p.CaughtUp && !m.doubts(f, r) {
+		p := f.Local.progressOf(desc.MemberID(r))
+		if shouldVote(r) && !p.Voter && p.CaughtUp && !m.delaysPromotion(f, r) {
 			return changeOf(f, Promote, r)
 		}
 	}
@@ -67,10 +68,10 @@ func (m *Member) reconcile(f Facts) Step {
 	return step
 }
 
-// doubts reports whether a learner's promotion should wait during a swap, because its node is down. The database may
+// delaysPromotion reports whether a learner must wait during a swap, because its node is down. The database may
 // need seconds to notice a failure of that machine. If the outgoing voter has failed with it, as in the loss of their
 // zone, the promotion would leave the shard without a quorum.
-func (m *Member) doubts(f Facts, r *metapb.Replica) bool {
+func (m *Member) delaysPromotion(f Facts, r *metapb.Replica) bool {
 	return f.isDown(r) && m.swap.running && m.swap.lasted(f.Now) < swapPatience
 }
 
