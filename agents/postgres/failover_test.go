@@ -467,6 +467,9 @@ func TestTimelinesWithGaps(t *testing.T) {
 	if history := p.Read(unused); !strings.Contains(history, "unused timeline") {
 		t.Errorf("%s has %q, want a placeholder", unused, history)
 	}
+	// The others have refused to lead a moment ago, so the present primary could be elected again after its crash.
+	p = c.others(p)[0]
+	c.transfer(p)
 	p.killPostmaster()
 	c.successor(p).exec("insert into t values ('b')")
 	c.awaitRows("a,b")
