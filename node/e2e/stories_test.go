@@ -49,12 +49,15 @@ func TestEventsTellOneLineForEachCause(t *testing.T) {
 	since = time.Now()
 	c.addNode("z0")
 	after := c.awaitSettled()
-	outcome := ` in [\d.]+ m?s`
+	copies := after.copies["db7"]
+	moved := fmt.Sprintf(`moved %d copies to db7 for balance in [\d.]+ m?s`, copies)
 	if c.hasSchedulerMoved(since) { // the next one does not know what its predecessor has decided
-		outcome = `(` + outcome + `|, \d+ with an unknown outcome)`
+		for done := range copies + 1 { // the unknown moves must account for the other copies
+			moved += fmt.Sprintf(`|moved %d cop(y|ies) to db7 for balance, [%d-9] with an unknown outcome`,
+				done, max(1, copies-done))
+		}
 	}
-	c.wantLines(since, `db7 joined the cluster`,
-		fmt.Sprintf(`moved %d copies to db7 for balance`, after.copies["db7"])+outcome,
+	c.wantLines(since, `db7 joined the cluster`, `(`+moved+`)`,
 		`(moved \d+ leaders? to .* for balance in [\d.]+ m?s)?`)
 
 	c.wantOutput("exit 0", "policy set balance=off")
