@@ -157,7 +157,7 @@ var copyCases = []warningCase{
 			_, err := p.agent("reload")
 			c.Must(err)
 		}
-		setParameters(map[string]any{"max_slot_wal_keep_size": "128MB"})
+		setParameters(map[string]any{"max_slot_wal_keep_size": "128MB", "wal_keep_size": "0"})
 		p.psql("select pg_create_physical_replication_slot('forgotten', true)")
 		c.Await("the loss of the slot", func() error {
 			return rig.Contains(p.psql(sqlEndSegment, "checkpoint",
