@@ -80,7 +80,8 @@
 //
 // Cairn cancels a call that takes longer than this:
 //
-//	Fence, Status, SetPaused  2 seconds
+//	Status, SetPaused         2 seconds
+//	Fence                     2 seconds, or 10 seconds after three calls of one election have timed out
 //	Yield                     5 seconds
 //	Follow, Confirm           10 seconds
 //	PrepareYield, PrepareCut  1 minute without progress

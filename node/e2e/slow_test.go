@@ -32,6 +32,8 @@ type slowCluster struct {
 	isSlow  bool
 	refusal error // of each PrepareYield
 	hangs   bool  // each PrepareYield waits until it is cancelled
+
+	fenceTime time.Duration // that each Fence takes; mu guards it
 }
 
 // slowDB is the sample database with one slow method, which reports its progress. A cancelled call loses its work.
@@ -73,6 +75,17 @@ func (db *slowDB) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, 
 		}
 	})
 	return all, err
+}
+
+func (db *slowDB) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
+	var delay time.Duration
+	db.cluster.locked(func() { delay = db.cluster.fenceTime })
+	select {
+	case <-time.After(delay):
+		return db.DB.Fence(ctx, id, e)
+	case <-ctx.Done():
+		return shard.Held{}, ctx.Err()
+	}
 }
 
 func (db *slowDB) Lead(ctx context.Context, c shard.Copy) error {
@@ -270,6 +283,19 @@ func (c *slowCluster) wantHandOver() {
 	if events := c.cairn("events", "--all", "--group", "orders"); strings.Contains(events, "failover") {
 		c.t.Errorf("got a failover:\n%s", events)
 	}
+}
+
+// On an overloaded machine, even a call that finds its work done takes longer than the first attempts allow.
+func TestFailoverCompletesIfEachFenceIsSlow(t *testing.T) {
+	c := startSlow(t, "", 0, "")
+	c.locked(func() { c.fenceTime = 4500 * time.Millisecond })
+	c.procs[0].kill()
+	began := time.Now()
+	c.eventually(2*time.Minute, func() error {
+		<-time.After(time.Second)
+		return c.output(`led +db[23]`, "shard show orders/0")
+	})
+	wantWithin(t, "the failover", time.Since(began), time.Minute)
 }
 
 func TestSlowPreparationOfDrillCompletes(t *testing.T) {

@@ -28,6 +28,8 @@ type fencer struct {
 	conditions  *conditions
 	successors  *successors
 	prober      *prober
+
+	slow slowFences
 }
 
 var errLost = errors.New("the copy is lost")
@@ -147,8 +149,9 @@ func (fe *fencer) lookForProgress(epoch uint64, r *metapb.Replica) {
 // timed out.
 func (fe *fencer) fenceInsisting(ctx context.Context, f leadership.Facts, r *metapb.Replica) fenceAnswer {
 	insists := desc.ModeOf(f.Descriptor) == desc.ModeAsync && base.ReplicaID(r.ReplicaId) != f.Replica
+	call := func(limit time.Duration) fenceAnswer { return fe.fenceReplica(f, r, limit) }
 	for began := time.Now(); ; {
-		a := fe.fenceReplica(f, r)
+		a := fe.slow.fence(fe.copy.host, f, r, call)
 		if a.err == nil || !insists || time.Since(began) >= fenceInsistence {
 			return a
 		}
@@ -162,9 +165,9 @@ func (fe *fencer) fenceInsisting(ctx context.Context, f leadership.Facts, r *met
 
 // fenceReplica fences one replica. The call is not cancelled with the current step, because the copy should refuse the
 // former leader in any case.
-func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica) fenceAnswer {
+func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica, limit time.Duration) fenceAnswer {
 	c := fe.copy
-	ctx, cancel := context.WithTimeout(c.host.ctx, fenceTimeout)
+	ctx, cancel := context.WithTimeout(c.host.ctx, limit)
 	defer cancel()
 	req := &nodepb.FenceRequest{RangeId: uint64(c.id), ReplicaId: r.ReplicaId, Term: f.Term}
 	req.Lineage, req.Shard = f.Descriptor.Shard.Lineage.GetId(), f.Descriptor.Shard.Id

@@ -9,6 +9,10 @@ const (
 	observerContactWait = 5 * time.Second
 	// fenceTimeout limits one call of Fence on another node. A copy answers after one sync.
 	fenceTimeout = 2 * time.Second
+	// After maxShortFences calls that have timed out in one election, a copy gets slowFenceTimeout. A server that
+	// restarts usually answers one of the short calls.
+	maxShortFences   = 3
+	slowFenceTimeout = 10 * time.Second
 	// effectTimeout limits the call of Status with which a copy refreshes its conditions for an answer to Fence. That
 	// answer must not be lost because of it.
 	effectTimeout = 200 * time.Millisecond
