@@ -454,7 +454,7 @@ func TestBackupsSpareMemoryAndDisk(t *testing.T) {
 	c.editManifest(name, "keys", 2)
 	c.wantFailure("has loaded 1 keys instead of 2", drill...)
 	c.editManifest(name, "memory_bytes", 1<<50)
-	c.wantFailure("it was not loaded, because a second server needs", drill...)
+	c.wantFailure("and was not loaded, because a second server needs", drill...)
 	c.wantFailure("for servers", "shard", "restore", "valkey/0", "--latest")
 	c.wantFailure("is a mount point", "shard", "restore", "valkey/0", "--latest")
 
