@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -128,10 +129,16 @@ func (n *Node) ensureGroup(ctx context.Context, g *shards.Group, awaitFounders b
 	return err
 }
 
-// checkVotes returns an error while a range has a replica on a node that this node has replaced. If awaitFounders is
-// set, it also returns one while the ranges of a new cluster could not survive the loss of a founder.
+// checkVotes returns an error while a range has a replica on a node that this node has replaced, or needs this node's
+// vote in its place. If awaitFounders is set, it also returns one while the ranges of a new cluster could not survive
+// the loss of a founder.
 func (n *Node) checkVotes(ctx context.Context, awaitFounders bool) error {
-	nodes, err := sysrecords.Nodes(ctx, n.member.Load().router)
+	router := n.member.Load().router
+	nodes, err := sysrecords.Nodes(ctx, router)
+	if err != nil {
+		return err
+	}
+	policies, err := sysrecords.Policies(ctx, router)
 	if err != nil {
 		return err
 	}
@@ -141,7 +148,7 @@ func (n *Node) checkVotes(ctx context.Context, awaitFounders bool) error {
 		for _, r := range nodes {
 			id := base.NodeID(r.NodeId)
 			isPredecessor := r.State == metapb.NodeState_NODE_STATE_REPLACED && r.Address == n.cfg.Advertise
-			if isPredecessor && desc.ReplicaOn(d, id) != nil {
+			if isPredecessor && (desc.ReplicaOn(d, id) != nil || needsVoteOf(d, n.disk.Node(), policies)) {
 				return fmt.Errorf("the votes of %s, whose disk is lost, are still being replaced: see cairn status", id)
 			}
 			if needsSpare && !desc.HasQuorum(d, func(other base.NodeID) bool { return other != id }) {
@@ -150,6 +157,24 @@ func (n *Node) checkVotes(ctx context.Context, awaitFounders bool) error {
 		}
 		return nil
 	})
+}
+
+// needsVoteOf reports whether a range would not survive the loss of one voter, although its policy asks for that, and
+// has no voter on the given node. The scheduler drops the vote of a node that has left if no successor has joined yet.
+func needsVoteOf(d *metapb.RangeDescriptor, node base.NodeID, policies []*metapb.PolicyRecord) bool {
+	isIndispensable := func(r *metapb.Replica) bool {
+		return !desc.HasQuorum(d, func(other base.NodeID) bool { return uint64(other) != r.NodeId })
+	}
+	own := desc.ReplicaOn(d, node)
+	if own != nil && own.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
+		return false
+	}
+	if !slices.ContainsFunc(d.Replicas, isIndispensable) {
+		return false
+	}
+	ks := base.KeyspaceID(d.KeyspaceId)
+	wanted := policy.Keyspace(ks, policy.Of(policies, ks), policy.Of(policies, 0 /* ks: the whole cluster */))
+	return wanted.Placement.Replicas > 2
 }
 
 // eachRange calls visit for all ranges of the cluster, until it returns an error.
