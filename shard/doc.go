@@ -81,7 +81,7 @@
 // Cairn cancels a call that takes longer than this:
 //
 //	Status, SetPaused         2 seconds
-//	Fence                     2 seconds, or 10 seconds after three calls of one election have timed out
+//	Fence                     2 seconds; after three time-outs in one election 10 seconds, doubling up to 5 minutes
 //	Yield                     5 seconds
 //	Follow, Confirm           10 seconds
 //	PrepareYield, PrepareCut  1 minute without progress

@@ -287,15 +287,23 @@ func (c *slowCluster) wantHandOver() {
 
 // On an overloaded machine, even a call that finds its work done takes longer than the first attempts allow.
 func TestFailoverCompletesIfEachFenceIsSlow(t *testing.T) {
+	failOverWithSlowFences(t, 4500*time.Millisecond, time.Minute)
+}
+
+func TestFailoverCompletesIfEachFenceIsVerySlow(t *testing.T) {
+	failOverWithSlowFences(t, 35*time.Second, 2*time.Minute)
+}
+
+func failOverWithSlowFences(t *testing.T, fenceTime, limit time.Duration) {
 	c := startSlow(t, "", 0, "")
-	c.locked(func() { c.fenceTime = 4500 * time.Millisecond })
+	c.locked(func() { c.fenceTime = fenceTime })
 	c.procs[0].kill()
 	began := time.Now()
-	c.eventually(2*time.Minute, func() error {
+	c.eventually(2*limit, func() error {
 		<-time.After(time.Second)
 		return c.output(`led +db[23]`, "shard show orders/0")
 	})
-	wantWithin(t, "the failover", time.Since(began), time.Minute)
+	wantWithin(t, "the failover", time.Since(began), limit)
 }
 
 func TestSlowPreparationOfDrillCompletes(t *testing.T) {

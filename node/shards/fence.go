@@ -149,7 +149,7 @@ func (fe *fencer) lookForProgress(epoch uint64, r *metapb.Replica) {
 // timed out.
 func (fe *fencer) fenceInsisting(ctx context.Context, f leadership.Facts, r *metapb.Replica) fenceAnswer {
 	insists := desc.ModeOf(f.Descriptor) == desc.ModeAsync && base.ReplicaID(r.ReplicaId) != f.Replica
-	call := func(limit time.Duration) fenceAnswer { return fe.fenceReplica(f, r, limit) }
+	call := func(ctx context.Context, limit time.Duration) fenceAnswer { return fe.fenceReplica(ctx, f, r, limit) }
 	for began := time.Now(); ; {
 		a := fe.slow.fence(fe.copy.host, f, r, call)
 		if a.err == nil || !insists || time.Since(began) >= fenceInsistence {
@@ -163,11 +163,13 @@ func (fe *fencer) fenceInsisting(ctx context.Context, f leadership.Facts, r *met
 	}
 }
 
-// fenceReplica fences one replica. The call is not cancelled with the current step, because the copy should refuse the
-// former leader in any case.
-func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica, limit time.Duration) fenceAnswer {
+// fenceReplica fences one replica. ctx must not end with the current step, because the copy should refuse the former
+// leader in any case.
+func (fe *fencer) fenceReplica(
+	ctx context.Context, f leadership.Facts, r *metapb.Replica, limit time.Duration,
+) fenceAnswer {
 	c := fe.copy
-	ctx, cancel := context.WithTimeout(c.host.ctx, limit)
+	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	req := &nodepb.FenceRequest{RangeId: uint64(c.id), ReplicaId: r.ReplicaId, Term: f.Term}
 	req.Lineage, req.Shard = f.Descriptor.Shard.Lineage.GetId(), f.Descriptor.Shard.Id
@@ -181,7 +183,8 @@ func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica, limit time
 		}
 	} else {
 		err = fe.successors.fenceUnlessRefused(ctx, f.Descriptor, r, func() (err error) {
-			resp, err = nodepb.NewShardsClient(c.host.router.Conn(to)).Fence(ctx, req)
+			conn := c.host.router.ConnWithTimeout(to, limit+base.RequestTimeout) // so that ctx ends first
+			resp, err = nodepb.NewShardsClient(conn).Fence(ctx, req)
 			return err
 		})
 	}

@@ -27,45 +27,76 @@ type slowFences struct {
 
 // slowFence is the state of one replica. slowFences.mu guards it.
 type slowFence struct {
-	timeouts  int
-	answer    chan fenceAnswer // of the long call; nil if there is none, or if a round has taken its answer
-	startedAt time.Time        // of the long call
+	timeouts int        // of short and of long calls
+	call     *longFence // nil if there is none, or if a round has taken its answer
 }
 
-// fence fences a replica by means of call, which takes the time limit. It returns within about fenceTimeout.
+// longFence is a call that spans several rounds.
+type longFence struct {
+	answer chan fenceAnswer
+	expiry *time.Timer // cancels the call if no round has waited for it for longFenceExpiry
+}
+
+// fence fences a replica by means of call. It returns within about fenceTimeout.
 func (s *slowFences) fence(
-	h *host, f leadership.Facts, r *metapb.Replica, call func(time.Duration) fenceAnswer,
+	h *host, f leadership.Facts, r *metapb.Replica, call func(context.Context, time.Duration) fenceAnswer,
 ) fenceAnswer {
 	node := base.NodeID(r.NodeId)
 	state, isUp := s.find(f, r), node == h.node || h.store.SupportedBy(node)
 	if state == nil || !isUp {
 		began := time.Now()
-		a := call(fenceTimeout)
-		if a.err != nil && isUp && time.Since(began) > fenceTimeout/2 { // the error's type depends on who has noticed
+		a := call(h.ctx, fenceTimeout)
+		if isUp && a.hasTimedOut(began, fenceTimeout) {
 			s.recordTimeout(f, r)
 		}
 		return a
 	}
-	s.mu.Lock()
-	isOutdated := time.Since(state.startedAt) > slowFenceTimeout+fenceTimeout // no round has waited for the answer
-	if state.answer == nil || isOutdated {
-		answer := make(chan fenceAnswer, 1)
-		state.answer, state.startedAt = answer, time.Now()
-		h.wg.Go(func() { answer <- call(slowFenceTimeout) })
-	}
-	answer := state.answer
-	s.mu.Unlock()
+	long := s.joinLongCall(h, state, call)
 	select {
-	case a := <-answer:
+	case a := <-long.answer:
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if state.answer == answer {
-			state.answer = nil
+		if state.call == long {
+			state.call = nil
 		}
 		return a
 	case <-time.After(fenceTimeout):
 		return fenceAnswer{replica: r, err: context.DeadlineExceeded}
 	}
+}
+
+// joinLongCall returns the long call of a replica, and postpones its expiry. It starts a call if there is none, or if
+// the last one has expired. The time limit doubles with each long call that has timed out.
+func (s *slowFences) joinLongCall(
+	h *host, state *slowFence, call func(context.Context, time.Duration) fenceAnswer,
+) *longFence {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if state.call != nil && state.call.expiry.Stop() {
+		state.call.expiry.Reset(longFenceExpiry)
+		return state.call
+	}
+	ctx, cancel := context.WithCancel(h.ctx)
+	long := &longFence{answer: make(chan fenceAnswer, 1), expiry: time.AfterFunc(longFenceExpiry, cancel)}
+	state.call = long
+	limit := base.Backoff{Min: longFenceTimeout, Max: longCallTimeout}.After(state.timeouts - maxShortFences + 1)
+	h.wg.Go(func() {
+		began := time.Now()
+		a := call(ctx, limit)
+		if a.hasTimedOut(began, limit) {
+			s.mu.Lock()
+			state.timeouts++
+			s.mu.Unlock()
+		}
+		long.answer <- a
+	})
+	return long
+}
+
+// hasTimedOut reports whether a call has failed after most of its time. The type of the error does not tell, because it
+// depends on who has noticed the deadline.
+func (a fenceAnswer) hasTimedOut(began time.Time, limit time.Duration) bool {
+	return a.err != nil && time.Since(began) > limit/2
 }
 
 // find returns the state of a replica that has used up its short calls, or nil.

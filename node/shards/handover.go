@@ -315,7 +315,7 @@ func (h *handOver) failOverIfForced(ctx context.Context, f leadership.Facts, cau
 // cancelled function cannot be resumed, so the owner must not yield to a node that is stopping or still starting. Fence
 // at the present epoch asks that question, and changes nothing.
 func (h *handOver) askSuccessor(f leadership.Facts, to base.ReplicaID) bool {
-	err := h.fencer.fenceReplica(f, desc.Replica(f.Descriptor, to), fenceTimeout).err
+	err := h.fencer.fenceReplica(h.copy.host.ctx, f, desc.Replica(f.Descriptor, to), fenceTimeout).err
 	if err == nil {
 		return true
 	}

@@ -9,10 +9,13 @@ const (
 	observerContactWait = 5 * time.Second
 	// fenceTimeout limits one call of Fence on another node. A copy answers after one sync.
 	fenceTimeout = 2 * time.Second
-	// After maxShortFences calls that have timed out in one election, a copy gets slowFenceTimeout. A server that
-	// restarts usually answers one of the short calls.
+	// After maxShortFences calls that have timed out in one election, a copy gets longFenceTimeout, which doubles
+	// up to longCallTimeout. A server that restarts usually answers one of the short calls.
 	maxShortFences   = 3
-	slowFenceTimeout = 10 * time.Second
+	longFenceTimeout = 10 * time.Second
+	// longFenceExpiry is how long a long call continues after the last round has started to wait for it. It allows for a
+	// round and the pause after it. Other calls for that copy have to wait meanwhile.
+	longFenceExpiry = 3 * fenceTimeout
 	// effectTimeout limits the call of Status with which a copy refreshes its conditions for an answer to Fence. That
 	// answer must not be lost because of it.
 	effectTimeout = 200 * time.Millisecond
