@@ -404,8 +404,8 @@ func (h deliveryHost) OwnRecord() *metapb.NodeRecord {
 }
 
 // HandOverLeaders implements configsync.Host.
-func (h deliveryHost) HandOverLeaders(ctx context.Context) {
-	h.Shards.HandOverLeaders(ctx, h.node.cfg.StopTimeout)
+func (h deliveryHost) HandOverLeaders(ctx context.Context) error {
+	return h.Shards.HandOverLeaders(ctx, h.node.cfg.StopTimeout)
 }
 
 // Now implements configsync.Host.

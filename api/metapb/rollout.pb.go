@@ -1129,18 +1129,19 @@ func (x *RolloutProgress) GetWaiting() string {
 
 // NodeReport is what a node has in force. It is sent with every heartbeat, and is not stored.
 type NodeReport struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Revision       int64                  `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the last targets that the node had acted on when it inspected itself
-	Documents      []*DocumentStatus      `protobuf:"bytes,2,rep,name=documents,proto3" json:"documents,omitempty"`
-	Problem        string                 `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"` // why the node's database is not healthy; empty: it is
-	Checks         []*CheckResult         `protobuf:"bytes,5,rep,name=checks,proto3" json:"checks,omitempty"`
-	Restarting     bool                   `protobuf:"varint,6,opt,name=restarting,proto3" json:"restarting,omitempty"`
-	CanRestart     bool                   `protobuf:"varint,7,opt,name=can_restart,json=canRestart,proto3" json:"can_restart,omitempty"`
-	Binaries       []string               `protobuf:"bytes,8,rep,name=binaries,proto3" json:"binaries,omitempty"`                                   // versions that the node can start
-	RestartFailure *RestartFailure        `protobuf:"bytes,9,opt,name=restart_failure,json=restartFailure,proto3" json:"restart_failure,omitempty"` // of the last restart
-	Recovering     bool                   `protobuf:"varint,10,opt,name=recovering,proto3" json:"recovering,omitempty"`                             // a copy makes progress with a crash recovery, a hand-over or other slow work
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Revision        int64                  `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the last targets that the node had acted on when it inspected itself
+	Documents       []*DocumentStatus      `protobuf:"bytes,2,rep,name=documents,proto3" json:"documents,omitempty"`
+	Problem         string                 `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"` // why the node's database is not healthy; empty: it is
+	Checks          []*CheckResult         `protobuf:"bytes,5,rep,name=checks,proto3" json:"checks,omitempty"`
+	Restarting      bool                   `protobuf:"varint,6,opt,name=restarting,proto3" json:"restarting,omitempty"`
+	CanRestart      bool                   `protobuf:"varint,7,opt,name=can_restart,json=canRestart,proto3" json:"can_restart,omitempty"`
+	Binaries        []string               `protobuf:"bytes,8,rep,name=binaries,proto3" json:"binaries,omitempty"`                                       // versions that the node can start
+	RestartFailure  *RestartFailure        `protobuf:"bytes,9,opt,name=restart_failure,json=restartFailure,proto3" json:"restart_failure,omitempty"`     // of the last restart
+	Recovering      bool                   `protobuf:"varint,10,opt,name=recovering,proto3" json:"recovering,omitempty"`                                 // a copy makes progress with a crash recovery, a hand-over or other slow work
+	RestartObstacle string                 `protobuf:"bytes,11,opt,name=restart_obstacle,json=restartObstacle,proto3" json:"restart_obstacle,omitempty"` // why the node has not obeyed its permit to restart; it keeps trying
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *NodeReport) Reset() {
@@ -1234,6 +1235,13 @@ func (x *NodeReport) GetRecovering() bool {
 		return x.Recovering
 	}
 	return false
+}
+
+func (x *NodeReport) GetRestartObstacle() string {
+	if x != nil {
+		return x.RestartObstacle
+	}
+	return ""
 }
 
 type DocumentStatus struct {
@@ -1565,7 +1573,7 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x18\n" +
-	"\awaiting\x18\x03 \x01(\tR\awaiting\"\xfe\x02\n" +
+	"\awaiting\x18\x03 \x01(\tR\awaiting\"\xa9\x03\n" +
 	"\n" +
 	"NodeReport\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12;\n" +
@@ -1582,7 +1590,8 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\n" +
 	"recovering\x18\n" +
 	" \x01(\bR\n" +
-	"recoveringJ\x04\b\x04\x10\x05\"\x87\x02\n" +
+	"recovering\x12)\n" +
+	"\x10restart_obstacle\x18\v \x01(\tR\x0frestartObstacleJ\x04\b\x04\x10\x05\"\x87\x02\n" +
 	"\x0eDocumentStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1e\n" +

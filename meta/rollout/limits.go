@@ -58,8 +58,12 @@ const (
 	// maxAnswerAge is how long after sending a heartbeat a node still obeys a restart order in the response.
 	maxAnswerAge = 2 * time.Second
 	// maxHandOverAge is how long after a hand-over a node stops without another one. It outlasts the gap between two
-	// permits, so that a hand-over that keeps failing cannot hold up a restart.
+	// permits, so that a node does not hand over again and again without stopping.
 	maxHandOverAge = 10 * time.Second
+	// The pause after a hand-over that has failed doubles between these limits. The first pause lets a copy that has
+	// just restarted catch up. The last one leaves several attempts within the default deadline.
+	minHandOverPause = time.Second
+	maxHandOverPause = time.Minute
 	// unsafeRetryDelay is the pause after a batch was released as unsafe, in which repairs and other rollouts can
 	// proceed.
 	unsafeRetryDelay = 10 * time.Second // varies in [time.Second, 10 * time.Second]

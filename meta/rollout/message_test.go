@@ -68,6 +68,35 @@ func TestNodeStopsOnlyWithRecentPermitAndHandOver(t *testing.T) {
 	want(rollout.NoStep, "while it stops")
 }
 
+func TestNodeRepeatsFailedHandOverAfterGrowingPause(t *testing.T) {
+	permit := &metapb.Targets{Restart: &metapb.RestartTarget{OpId: 1, Incarnation: 1}}
+	n := rollout.NewNode(1)
+	var now base.Instant
+	wantAfter := func(pause time.Duration, step rollout.RestartStep, when string) {
+		t.Helper()
+		now = now.Add(pause)
+		n.Accept(permit, now)
+		if got, _ := n.NextRestartStep(now); got != step {
+			t.Fatalf("%s: got step %d, want %d", when, got, step)
+		}
+	}
+	wantAfter(0, rollout.HandOver, "with the first permit")
+	n.OnHandOverFailed(now, "stuck")
+	wantAfter(0, rollout.NoStep, "just after a failure")
+	wantAfter(time.Second, rollout.HandOver, "after the first pause")
+	if n.HandingOver() || n.RestartObstacle() != "stuck" {
+		t.Errorf("in a repetition, got progress %t and obstacle %q", n.HandingOver(), n.RestartObstacle())
+	}
+
+	n.OnHandOverFailed(now, "stuck")
+	wantAfter(time.Second, rollout.NoStep, "in the second pause")
+	permit = &metapb.Targets{Restart: &metapb.RestartTarget{OpId: 2, Incarnation: 1}}
+	wantAfter(0, rollout.HandOver, "in another operation")
+	if !n.HandingOver() || n.RestartObstacle() != "" {
+		t.Errorf("in another operation, got progress %t and obstacle %q", n.HandingOver(), n.RestartObstacle())
+	}
+}
+
 // play carries out actions of a story, each a verb and its arguments.
 func play(t *testing.T, w *world, actions ...[2]string) {
 	t.Helper()

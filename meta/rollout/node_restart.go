@@ -1,6 +1,8 @@
 package rollout
 
 import (
+	"time"
+
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -13,7 +15,7 @@ type RestartStep uint8
 // The steps of a restart.
 const (
 	NoStep   RestartStep = iota
-	HandOver             // hand over all shards that other copies can take, and then call OnHandedOver
+	HandOver             // hand over the shards, and then call OnHandedOver or OnHandOverFailed
 	Stop                 // stop the node, and start it again
 )
 
@@ -21,9 +23,19 @@ const (
 type restartProgress struct {
 	running     RestartStep  // the step that has started and not ended
 	permitUntil base.Instant // when the permit in the targets expires
+	operation   uint64       // for which the last step has started
 	// handedOverUntil is when the last hand-over is too old to rely on, because the node may lead again. It is 0
 	// without a hand-over.
 	handedOverUntil base.Instant
+
+	failure handOverFailure
+}
+
+// handOverFailure describes the last hand-over, if it has left a shard that must not fail over.
+type handOverFailure struct {
+	reason  string
+	pause   time.Duration
+	retryAt base.Instant
 }
 
 // NextRestartStep starts the next step of a restart, if one is due, and returns it with its target. Call it after
@@ -34,6 +46,13 @@ func (n *Node) NextRestartStep(now base.Instant) (RestartStep, *metapb.RestartTa
 	if !isPermitted || r.running != NoStep {
 		return NoStep, nil
 	}
+	if target.OpId != r.operation {
+		r.operation = target.OpId
+		r.failure = handOverFailure{}
+	}
+	if now < r.failure.retryAt {
+		return NoStep, nil
+	}
 	r.running = HandOver
 	if now < r.handedOverUntil {
 		r.running = Stop
@@ -41,19 +60,33 @@ func (n *Node) NextRestartStep(now base.Instant) (RestartStep, *metapb.RestartTa
 	return r.running, target
 }
 
-// OnHandedOver ends the step HandOver, whether or not all shards have found a successor.
+// OnHandedOver ends the step HandOver, if the shards that the node still leads can lose nothing in a failover.
 func (n *Node) OnHandedOver(now base.Instant) {
 	n.restart.running = NoStep
 	n.restart.handedOverUntil = now.Add(maxHandOverAge)
+	n.restart.failure = handOverFailure{}
 }
+
+// OnHandOverFailed ends the step HandOver, if the node must not stop for the given reason. The step is repeated after a
+// pause that grows, because each attempt can interrupt the writes of clients.
+func (n *Node) OnHandOverFailed(now base.Instant, reason string) {
+	r := &n.restart
+	pause := base.Backoff{Min: minHandOverPause, Max: maxHandOverPause}.Next(r.failure.pause)
+	r.running = NoStep
+	r.failure = handOverFailure{reason: reason, pause: pause, retryAt: now.Add(pause)}
+}
+
+// RestartObstacle returns the reason of OnHandOverFailed, or "" if the last hand-over has not ended that way.
+func (n *Node) RestartObstacle() string { return n.restart.failure.reason }
 
 // OnRestartFailed ends either step, if the node cannot restart and keeps running. The caller must report the failure,
 // or the restart is ordered again.
 func (n *Node) OnRestartFailed() { n.restart = restartProgress{} }
 
-// HandingOver reports whether the step HandOver is running. The caller must end that step if it makes no progress, so
-// the node reports it as progress, and it does not count against the rollout's deadline.
-func (n *Node) HandingOver() bool { return n.restart.running == HandOver }
+// HandingOver reports whether the step HandOver is running, and is no repetition after a failure. The caller must end
+// that step if it makes no progress, so the node reports it as progress, and it does not count against the rollout's
+// deadline.
+func (n *Node) HandingOver() bool { return n.restart.running == HandOver && n.RestartObstacle() == "" }
 
 // Restarting reports whether the step Stop has started.
 func (n *Node) Restarting() bool { return n.restart.running == Stop }

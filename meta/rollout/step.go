@@ -317,6 +317,8 @@ func (s *step) whyNotAtTarget(b *metapb.BatchNode) (why string, refused bool) {
 		return "is restarting", false
 	case failure.GetOpId() == s.record.OpId && failure.GetBinary() == s.wantedBinary(b.NodeId):
 		return failure.Reason, true
+	case s.pendingRestart(b) != nil && report.RestartObstacle != "":
+		return "does not stop, because " + report.RestartObstacle, false
 	case s.pendingRestart(b) != nil:
 		return "hands over its leaders, and will then restart", false
 	}

@@ -69,7 +69,8 @@ type Host interface {
 	// SetClusterVersion stores the finalized version.
 	SetClusterVersion(base.Version) error
 	// HandOverLeaders hands over the shards that the node leads, as far as that is possible, and waits for the result.
-	HandOverLeaders(context.Context)
+	// An error says why the node must not stop.
+	HandOverLeaders(context.Context) error
 	// Now returns the time on the node's monotonic clock.
 	Now() base.Instant
 }
@@ -183,6 +184,7 @@ func (d *Delivery) Report() *metapb.NodeReport {
 	r := proto.CloneOf(d.report)
 	r.Restarting, r.CanRestart, r.RestartFailure = d.core.Restarting(), d.cfg.Process != nil, d.restartFailure
 	r.Recovering = r.Recovering || d.core.HandingOver()
+	r.RestartObstacle = d.core.RestartObstacle()
 	return r
 }
 

@@ -96,12 +96,12 @@ func startNode(t *testing.T, dir string, versions ...string) *node {
 	return n
 }
 
-func (*node) OwnRecord() *metapb.NodeRecord        { return &metapb.NodeRecord{Name: "db1"} }
-func (*node) IsRecovering() bool                   { return false }
-func (*node) Problem() string                      { return "" }
-func (*node) SetClusterVersion(base.Version) error { return nil }
-func (*node) HandOverLeaders(context.Context)      {}
-func (*node) Now() base.Instant                    { return 0 }
+func (*node) OwnRecord() *metapb.NodeRecord         { return &metapb.NodeRecord{Name: "db1"} }
+func (*node) IsRecovering() bool                    { return false }
+func (*node) Problem() string                       { return "" }
+func (*node) SetClusterVersion(base.Version) error  { return nil }
+func (*node) HandOverLeaders(context.Context) error { return nil }
+func (*node) Now() base.Instant                     { return 0 }
 
 func (n *node) Range(_ context.Context, _ base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 	for i, text := range n.versions {

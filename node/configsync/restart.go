@@ -26,9 +26,13 @@ func (d *Delivery) handOverForRestart(t *metapb.RestartTarget) {
 		d.failRestart(t, err)
 		return
 	}
-	d.cfg.Host.HandOverLeaders(d.ctx)
+	err := d.cfg.Host.HandOverLeaders(d.ctx)
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	if err != nil {
+		d.core.OnHandOverFailed(d.cfg.Host.Now(), clip(err.Error()))
+		return
+	}
 	d.core.OnHandedOver(d.cfg.Host.Now())
 	d.continueRestart()
 }

@@ -252,6 +252,26 @@ func TestRestartDoesNotRepeatHungPreparation(t *testing.T) {
 	c.awaitOutput("1 of 1 nodes changed", "op ls --all")
 }
 
+// The failover of an asynchronous shard can lose writes, so a planned restart must not cause one.
+func TestRestartWaitsForHandOverOfAsyncShard(t *testing.T) {
+	c := startSlow(t, "", 0, "--replication async")
+	c.locked(func() { c.refusal = errors.New("the checkpoint has failed") })
+	const reason = "db1 does not stop, because it could not hand over the asynchronous shard orders/0"
+	c.roll(reason+".*after 2m", "restart --nodes db1 --deadline 2m"+quick)
+	if c.nodesThatLogged("stopping for a restart") > 0 {
+		t.Fatal("db1 has stopped while it led the shard")
+	}
+
+	c.wantOutput("started operation", "restart --nodes db1"+quick)
+	c.awaitOutput(reason, "op ls")
+	c.locked(func() { c.refusal = nil })
+	c.awaitOutput("1 of 1 nodes changed", "op ls --all")
+	c.wantOutput("planned hand-over from db1", "events --all --group orders")
+	if events := c.cairn("events", "--all", "--group", "orders"); strings.Contains(events, "failover") {
+		t.Errorf("got a failover:\n%s", events)
+	}
+}
+
 func TestRefusedPreparationsDelayNoStop(t *testing.T) {
 	c := startSlow(t, "", 0, "")
 	c.locked(func() { c.refusal = errors.New("the checkpoint has failed") })

@@ -2,6 +2,7 @@ package shards
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -9,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -44,17 +46,37 @@ func (s *Shards) PreparesHandOver(id base.RangeID) bool {
 // HandOverLeaders transfers the leadership of all shards that this node leads. It returns when no remaining shard has a
 // copy that could take over, when the hand-overs have made no progress for limit, or when ctx ends. The copies keep
 // following, and may lead again. It must not be called concurrently with itself.
-func (s *Shards) HandOverLeaders(ctx context.Context, limit time.Duration) {
+//
+// It returns an error if the node still leads a shard whose failover could lose acknowledged writes.
+func (s *Shards) HandOverLeaders(ctx context.Context, limit time.Duration) error {
 	s.host.handsOverAll.Store(true)
 	defer s.host.handsOverAll.Store(false)
 	ctx, cancel := withDrainTimeout(ctx, limit, s.registry.all)
 	defer cancel()
-	if handOverAll(ctx, s.registry.all) {
-		return
+	hasStalled := !handOverAll(ctx, s.registry.all)
+	copies := s.registry.all()
+	for _, c := range copies {
+		if c.isListedAsLeader() && mayLoseWritesInFailover(c.descriptor()) {
+			return fmt.Errorf("it could not hand over the asynchronous shard %s, whose failover could lose writes",
+				c.shardName)
+		}
 	}
-	for _, c := range s.registry.all() {
-		c.handOver.abandon()
+	if hasStalled {
+		for _, c := range copies {
+			c.handOver.abandon()
+		}
 	}
+	return nil
+}
+
+// mayLoseWritesInFailover reports whether a copy that lacks acknowledged writes could replace the leader of a shard.
+func mayLoseWritesInFailover(d *metapb.RangeDescriptor) bool {
+	if desc.ModeOf(d) != desc.ModeAsync || d.Shard.Paused || leadership.FollowsUpstream(d) {
+		return false
+	}
+	return slices.ContainsFunc(d.Replicas, func(r *metapb.Replica) bool {
+		return r.NodeId != d.ShardLeader.GetNodeId() && desc.CanLead(d, r)
+	})
 }
 
 // Drain is like HandOverLeaders, but for a node that stops. Its copies also leave their in-sync sets, and never lead
