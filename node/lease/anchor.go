@@ -129,7 +129,10 @@ func (h *leadership) finish() (previous int32) {
 // next step, if no change is reported before.
 func (l *Lessor) stepLeadership(h *leadership) base.Instant {
 	if h.state.Load() == elected {
-		view := l.cfg.Store.View(h.id)
+		view, err := l.cfg.Store.LoadView(h.id)
+		if err != nil {
+			return l.cfg.Store.Now().Add(lessor.LeaseRevokeRetry)
+		}
 		if view == nil || view.AppliedTerm != h.term {
 			return base.Never // until OnApplied reports an entry of the term, or OnReplicaChanged another leader
 		}

@@ -134,16 +134,17 @@ func (p *Placement) Reserve(_ context.Context, req *kvpb.ReserveRequest) (*kvpb.
 // OnReplicaChanged implements store.ReplicaObserver.
 func (p *Placement) OnReplicaChanged(c raftgroup.StateChange) {
 	ks := base.KeyspaceID(c.Descriptor.GetKeyspaceId())
+	if p.runner(c.Range) != nil || ks == base.KeyspaceRoot || ks == base.KeyspaceMeta {
+		p.requestSync(c.Range)
+	}
+}
+
+// requestSync makes run call syncRunner for an index range. It does not block.
+func (p *Placement) requestSync(id base.RangeID) {
 	p.mu.Lock()
-	r := p.runners[c.Range]
-	isIndexRange := r != nil || ks == base.KeyspaceRoot || ks == base.KeyspaceMeta
-	if isIndexRange {
-		p.changed[c.Range] = struct{}{}
-	}
+	p.changed[id] = struct{}{}
 	p.mu.Unlock()
-	if isIndexRange {
-		signal(p.wake)
-	}
+	signal(p.wake)
 }
 
 // OnApplied implements store.ApplyObserver.
@@ -206,9 +207,11 @@ func (p *Placement) run() {
 // syncRunner ensures that an index range has a scheduler here if and only if this node leads it.
 func (p *Placement) syncRunner(id base.RangeID) {
 	st, ok := p.store.State(id)
-	view := p.store.View(id)
+	view, err := p.store.LoadView(id)
 	r := p.runner(id)
 	switch leads := ok && view != nil && st.Role == raftgroup.Leader; {
+	case err != nil && st.Role == raftgroup.Leader: // the replica may not change again for a long time
+		time.AfterFunc(base.RetryMax, func() { p.requestSync(id) })
 	case leads && r == nil:
 		p.mu.Lock()
 		p.started++

@@ -3,12 +3,15 @@ package placement
 import (
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/node/router/routertest"
+	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -42,5 +45,35 @@ func TestNoSchedulerBeforePoliciesAreRead(t *testing.T) {
 		if _, pending := p.changed[base.RangeRoot]; !pending {
 			t.Error("the index range was checked, or forgotten, before the policies were read")
 		}
+	})
+}
+
+// noMembers knows no nodes.
+type noMembers struct{ Members }
+
+func (noMembers) Nodes() []*metapb.NodeRecord                                { return nil }
+func (noMembers) Health() ([]*metapb.NodeHealth, base.NodeID, time.Duration) { return nil, 0, 0 }
+func (noMembers) WantAllHealth(time.Duration)                                {}
+
+func TestSchedulerStartsAfterFailedRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := routertest.New(t, 1, nil)
+		n := c.Nodes[1]
+		<-time.After(store.HibernateAfter)
+		n.SnapshotsFail.Store(true)
+		c.Until("the root range hibernates", func() bool { return n.Store.View(base.RangeRoot) == nil })
+
+		p := New(Config{Node: 1, UnixMicros: func() int64 { return 0 }}, n.Store, n.Router, noMembers{}, nil)
+		defer p.Stop()
+		close(p.loaded)
+		root := routertest.FirstRange(base.RangeRoot)
+		p.OnReplicaChanged(raftgroup.StateChange{Range: base.RangeRoot, Descriptor: root})
+		p.wg.Go(p.run)
+		synctest.Wait()
+		if p.runner(base.RangeRoot) != nil {
+			t.Fatal("the scheduler has started although the read has failed")
+		}
+		n.SnapshotsFail.Store(false)
+		c.Until("the scheduler starts", func() bool { return p.runner(base.RangeRoot) != nil })
 	})
 }

@@ -64,7 +64,10 @@ func (c *localCopy) step() (done bool, err error) {
 		c.revokeLateRight()
 		return false, c.cleanup.cutOrDrop(ctx)
 	}
-	view := c.view()
+	view, err := c.loadView()
+	if err != nil {
+		return false, err
+	}
 	isWitness := view != nil && desc.ReplicaOn(view.Descriptor, c.host.node).GetKind() == desc.Witness
 	if isWitness && c.registration.isOwner() { // the node restarted before it could delete an earlier replica's data
 		return false, c.cleanup.drop(ctx, replicaRemoved)

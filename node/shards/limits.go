@@ -13,8 +13,8 @@ const (
 	// up to longCallTimeout. A server that restarts usually answers one of the short calls.
 	maxShortFences   = 3
 	longFenceTimeout = 10 * time.Second
-	// longFenceExpiry is how long a long call continues after the last round has started to wait for it. It allows for a
-	// round and the pause after it. Other calls for that copy have to wait meanwhile.
+	// longFenceExpiry is how long a long call continues after the last round has started to wait for it. It allows for
+	// a round and the pause after it. Other calls for that copy have to wait meanwhile.
 	longFenceExpiry = 3 * fenceTimeout
 	// effectTimeout limits the call of Status with which a copy refreshes its conditions for an answer to Fence. That
 	// answer must not be lost because of it.

@@ -98,12 +98,20 @@ func (c *copyState) isShardOf(d *metapb.RangeDescriptor) bool {
 	return shard.ID(desc.ShardNumber(d)) == c.shard
 }
 
-// view returns the state of a copy's replica, or nil if the replica is gone or stands for another shard.
-func (c *copyState) view() *apply.View {
-	if view := c.host.store.View(c.id); view != nil && c.isShardOf(view.Descriptor) {
-		return view
+// loadView returns the state of a copy's replica, or nil if the replica is gone or stands for another shard. It fails
+// if the replica is hibernated, and the engine cannot read it.
+func (c *copyState) loadView() (*apply.View, error) {
+	view, err := c.host.store.LoadView(c.id)
+	if view == nil || !c.isShardOf(view.Descriptor) {
+		return nil, err
 	}
-	return nil
+	return view, nil
+}
+
+// view is like loadView, but also returns nil if the engine fails.
+func (c *copyState) view() *apply.View {
+	view, _ := c.loadView()
+	return view
 }
 
 // descriptor returns the descriptor of a copy's range, or nil if the replica is gone. For a hibernated replica it

@@ -138,12 +138,19 @@ func (s *Store) isSoleVoter(id base.RangeID) bool {
 	return voters == 1 && isVoter
 }
 
-// View returns the state of a local replica, or nil if there is no initialized replica.
-func (s *Store) View(id base.RangeID) *apply.View {
+// LoadView returns the state of a local replica, or nil if there is no initialized replica. It fails if the replica is
+// hibernated, and the engine cannot read it.
+func (s *Store) LoadView(id base.RangeID) (*apply.View, error) {
 	if r := s.replica(id); r != nil {
-		return s.viewOf(id, r)
+		return s.loadView(id, r)
 	}
-	return nil
+	return nil, nil
+}
+
+// View is like LoadView, but also returns nil if the engine fails. It suits only callers that will ask again.
+func (s *Store) View(id base.RangeID) *apply.View {
+	v, _ := s.LoadView(id)
+	return v
 }
 
 // Revision returns the revision of a local replica, or 0 if there is none. Unlike View, it never reads the engine.

@@ -55,6 +55,8 @@ type Node struct {
 
 	// ClockSkew is the difference of the wall clock to that of the machine, in microseconds.
 	ClockSkew atomic.Int64
+	// SnapshotsFail makes each Get of the engine's snapshots fail. The store reads hibernated replicas that way.
+	SnapshotsFail atomic.Bool
 	// Observers are the store's observers, in addition to the router. The function passed to New may set them.
 	Observers store.Observers
 
@@ -107,7 +109,8 @@ func New(t testing.TB, nodes int, setup func(*Node)) *Cluster {
 }
 
 func (c *Cluster) newNode(id base.NodeID) *Node {
-	n := &Node{ID: id, Engine: engine.NewMem(), link: &link{network: c.network, from: id}}
+	n := &Node{ID: id, link: &link{network: c.network, from: id}}
+	n.Engine = faultyEngine{engine.NewMem(), &n.SnapshotsFail}
 	if id == 1 {
 		var ranges []store.NewRange
 		for _, d := range firstRanges() {
