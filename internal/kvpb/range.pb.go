@@ -3163,6 +3163,7 @@ type Verdicts struct {
 	Totals         []*VerdictTotal        `protobuf:"bytes,1,rep,name=totals,proto3" json:"totals,omitempty"`
 	Repairs        []*RepairProgress      `protobuf:"bytes,2,rep,name=repairs,proto3" json:"repairs,omitempty"`
 	AwaitingWindow []string               `protobuf:"bytes,3,rep,name=awaiting_window,json=awaitingWindow,proto3" json:"awaiting_window,omitempty"` // the goals of the planner that wait for the maintenance window
+	LiveNodes      []uint64               `protobuf:"varint,4,rep,packed,name=live_nodes,json=liveNodes,proto3" json:"live_nodes,omitempty"`        // that these verdicts count as working; a node may be listed several times
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -3214,6 +3215,13 @@ func (x *Verdicts) GetRepairs() []*RepairProgress {
 func (x *Verdicts) GetAwaitingWindow() []string {
 	if x != nil {
 		return x.AwaitingWindow
+	}
+	return nil
+}
+
+func (x *Verdicts) GetLiveNodes() []uint64 {
+	if x != nil {
+		return x.LiveNodes
 	}
 	return nil
 }
@@ -4412,11 +4420,13 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\n" +
 	"NeedsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xa3\x01\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xc2\x01\n" +
 	"\bVerdicts\x124\n" +
 	"\x06totals\x18\x01 \x03(\v2\x1c.cairn.range.v1.VerdictTotalR\x06totals\x128\n" +
 	"\arepairs\x18\x02 \x03(\v2\x1e.cairn.range.v1.RepairProgressR\arepairs\x12'\n" +
-	"\x0fawaiting_window\x18\x03 \x03(\tR\x0eawaitingWindow\"\x90\x06\n" +
+	"\x0fawaiting_window\x18\x03 \x03(\tR\x0eawaitingWindow\x12\x1d\n" +
+	"\n" +
+	"live_nodes\x18\x04 \x03(\x04R\tliveNodes\"\x90\x06\n" +
 	"\fVerdictTotal\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x14\n" +

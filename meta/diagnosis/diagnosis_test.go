@@ -382,6 +382,19 @@ func TestShardWithoutSuitableObserverHasToMove(t *testing.T) {
 	}
 }
 
+func TestVerdictsMustNotRelyOnSilentNode(t *testing.T) {
+	status := &clusterpb.StatusResponse{Nodes: []*clusterpb.NodeEntry{
+		{Node: &metapb.NodeRecord{NodeId: 1, State: metapb.NodeState_NODE_STATE_ACTIVE}, Reachable: true},
+		{Node: &metapb.NodeRecord{NodeId: 2, State: metapb.NodeState_NODE_STATE_SUSPECT}},
+	}}
+	if !ReliesOnSilentNode(&kvpb.Verdicts{LiveNodes: []uint64{1, 1, 2}}, status) {
+		t.Error("the verdicts count although one scheduler has not heard that n2 is suspect")
+	}
+	if ReliesOnSilentNode(&kvpb.Verdicts{LiveNodes: []uint64{1, 1}}, status) {
+		t.Error("the verdicts do not count although all schedulers know that n2 is suspect")
+	}
+}
+
 func TestRepairHasProgressAndTimeLeft(t *testing.T) {
 	c := healthyCluster()
 	id := c.shard().KeyspaceId

@@ -16,13 +16,15 @@ import (
 // This file judges the ranges without the schedulers. It applies the same function to other facts, and takes time in
 // proportion to the number of ranges.
 
-// SchedulersInDoubt reports whether the schedulers may rely on outdated states of the nodes: there is no recent health
-// data, or a node that counts as alive does not answer. The status may be nil.
-func SchedulersInDoubt(members *clusterpb.ListNodesResponse, status *clusterpb.StatusResponse) bool {
-	return members.GetToldBy() == 0 || slices.ContainsFunc(status.GetNodes(), func(n *clusterpb.NodeEntry) bool {
-		state := n.Node.State
-		return !n.Reachable &&
-			(state == metapb.NodeState_NODE_STATE_ACTIVE || state == metapb.NodeState_NODE_STATE_LEAVING)
+// SchedulersInDoubt reports whether the schedulers may rely on outdated states of the nodes, because there is no recent
+// health data.
+func SchedulersInDoubt(members *clusterpb.ListNodesResponse) bool { return members.GetToldBy() == 0 }
+
+// ReliesOnSilentNode reports whether the verdicts count a node as working that has not answered for the status. The
+// state of the node in the status does not tell, because a scheduler can learn of a failure some seconds later.
+func ReliesOnSilentNode(verdicts *kvpb.Verdicts, status *clusterpb.StatusResponse) bool {
+	return slices.ContainsFunc(status.GetNodes(), func(n *clusterpb.NodeEntry) bool {
+		return !n.Reachable && slices.Contains(verdicts.LiveNodes, n.Node.NodeId)
 	})
 }
 

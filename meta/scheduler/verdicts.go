@@ -63,6 +63,9 @@ func Verdicts(snap *allocator.Snapshot, descriptor func(base.RangeID) *metapb.Ra
 	out, isDown := &kvpb.Verdicts{}, map[uint64]bool{}
 	for _, n := range snap.Nodes() {
 		isDown[uint64(n.ID)] = n.State == allocator.Suspect || n.State == allocator.Failed || n.State == allocator.Left
+		if n.State == allocator.Active || n.State == allocator.Leaving {
+			out.LiveNodes = append(out.LiveNodes, uint64(n.ID))
+		}
 	}
 	for _, t := range snap.Totals() {
 		m, down := totalToProto(&t), map[uint64]bool{}

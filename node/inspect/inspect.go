@@ -104,7 +104,7 @@ func (in *Inspector) Inspect(ctx context.Context, req Request) *Result {
 	if req.Problems {
 		req.ShardGroups = true
 		req.Shards = max(req.Shards, inspectedShards)
-		req.Replicas = req.Replicas || diagnosis.SchedulersInDoubt(in.Members(), nil /* status */)
+		req.Replicas = req.Replicas || diagnosis.SchedulersInDoubt(in.Members())
 		reading.Go(func() {
 			in.cfg.Members.WantAllHealth(base.HeartbeatTimeout)
 			r.Cluster.Members = in.Members()
@@ -114,7 +114,7 @@ func (in *Inspector) Inspect(ctx context.Context, req Request) *Result {
 	in.collectStatus(ctx, req, r)
 	reading.Wait()
 	if c := &r.Cluster; req.Problems {
-		if c.Verdicts == nil || diagnosis.SchedulersInDoubt(c.Members, c.Status) {
+		if c.Verdicts == nil || diagnosis.ReliesOnSilentNode(c.Verdicts, c.Status) {
 			in.judgeReplicas(ctx, req, c)
 		}
 		c.Status.Diagnosis = &clusterpb.Diagnosis{

@@ -36,6 +36,7 @@ func AskSchedulers(ctx context.Context, rt *router.Router) (*kvpb.Verdicts, erro
 			all.Totals = append(all.Totals, resp.Verdicts.GetTotals()...)
 			all.Repairs = append(all.Repairs, resp.Verdicts.GetRepairs()...)
 			all.AwaitingWindow = append(all.AwaitingWindow, resp.Verdicts.GetAwaitingWindow()...)
+			all.LiveNodes = append(all.LiveNodes, resp.Verdicts.GetLiveNodes()...)
 			key = end
 		}
 	}
@@ -51,7 +52,7 @@ func (in *Inspector) readVerdicts(ctx context.Context, req Request, c *diagnosis
 		c.Gaps = append(c.Gaps, diagnosis.UnreadRecords(status.Convert(err).Message()))
 		return
 	}
-	if diagnosis.SchedulersInDoubt(c.Members, nil /* status */) {
+	if diagnosis.SchedulersInDoubt(c.Members) {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, in.readTimeout())
