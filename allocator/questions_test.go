@@ -213,3 +213,29 @@ func TestVoterSharesNoLocalityWithItself(t *testing.T) {
 		t.Errorf("got %+v, want three nodes that share no locality", candidates)
 	}
 }
+
+// The only free node is in a failing zone, so the planner relaxes its rule for such zones. The sieve must do so too.
+func TestSieveFollowsRelaxedSearch(t *testing.T) {
+	s := allocator.NewSnapshot()
+	s.SetPolicy(allocator.Policy{})
+	for i, state := range []allocator.NodeState{
+		allocator.Active, allocator.Failed, allocator.Active, allocator.Failed, allocator.Active,
+	} {
+		n := allocator.Node{ID: base.NodeID(i + 1), State: state}
+		if n.ID != 1 && n.ID != 3 {
+			n.Locality = []allocator.Tier{{Key: "zone", Value: "a"}}
+		}
+		s.SetNode(n)
+	}
+	replicas := []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 3}}
+	s.Put(allocator.Range{ID: 1, Generation: 1, Leader: 1, Replicas: replicas})
+	x := allocator.Explain(s, 1, 0)
+	if !slices.Equal(x.Decision.Adds, []base.NodeID{5}) {
+		t.Fatalf("got %+v (%s), want a move to n5", x.Decision, x.Why)
+	}
+	for _, r := range x.Sieve.Rules {
+		if slices.Contains(r.Excluded, 5) {
+			t.Errorf("the rule %q excludes the choice", r.Name)
+		}
+	}
+}

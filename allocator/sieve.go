@@ -75,6 +75,8 @@ func (p *pass) searchFor(v *view, decided *Decision, from slot) (q *search, bala
 		case q == nil, c.goal == q.goal && c.keep.size == q.keep.size &&
 			p.snap.costOf(c.view, c.keep).compare(p.snap.costOf(q.view, q.keep)) < 0:
 			q = c // prefer the search whose remaining voters have the lowest cost
+		case c.goal == q.goal && c.goal == decided.Goal && c.intoFailingZone && c.keep == q.keep:
+			q = c // the goal has found its node only after it had relaxed the rule for failing zones
 		}
 	}
 	if q != nil {
