@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/internal/provision"
 	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/node"
 )
 
 // These tests call the package provision as cairn setup and the sidecar of the Helm chart do.
@@ -33,7 +34,11 @@ func (c *cluster) provisionOne(db provision.Database) error {
 }
 
 func (c *cluster) provisioner() *provision.Provisioner {
-	conn, err := dial.Direct(c.machines[0].Address())
+	connect := dial.Direct
+	if c.Secure {
+		connect = node.DialAdmin
+	}
+	conn, err := connect(c.machines[0].Host())
 	c.Must(err)
 	c.Cleanup(func() { _ = conn.Close() })
 	return provision.New(provision.Config{Conn: conn, Report: func(line string) { c.Log(line) }})
@@ -86,8 +91,11 @@ func TestRefusedRestoreIsRefusedAgain(t *testing.T) {
 	c.wantExists(true)
 	m.exec("create table t (v text)", "insert into t values ('kept')")
 	c.Must(c.provisionOne(restore))
-	if events := c.Cairn("events", "--all"); strings.Contains(events, "restore") {
-		t.Errorf("a database in use was restored:\n%s", events)
+	// A secure cluster also records the calls that it has refused.
+	for event := range strings.Lines(c.Cairn("events", "--all")) {
+		if strings.Contains(event, "restore") && !strings.Contains(event, "FailedPrecondition") {
+			t.Errorf("a database in use was restored: %s", event)
+		}
 	}
 }
 
@@ -120,10 +128,7 @@ func TestCloneOnlyReadsUnlessItTakesOver(t *testing.T) {
 	staging.MayReportLoss()
 	staging.Must(staging.provisionOne(provision.Database{Restore: &provision.Restore{Time: beforeMistake}}))
 	clone.awaitValue(sqlAllRows, "a")
-	conn, err := dial.Direct(clone.Address())
-	staging.Must(err)
-	defer conn.Close()
-	provisioner := provision.New(provision.Config{Conn: conn})
+	provisioner := staging.provisioner()
 	staging.Must(provisioner.CheckRestored(t.Context(), "pg", provision.Restore{Time: beforeMistake}))
 	if err := provisioner.CheckRestored(t.Context(), "pg", provision.Restore{}); err == nil {
 		t.Error("the clone passes for a restore to the latest time")
