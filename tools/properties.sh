@@ -23,7 +23,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 status=0 built=
 while read -r dir name; do
-	[ "$dir" = "$built" ] || go test -vet=off -c -o "$work/test" "./$dir"
+	[ "$dir" = "$built" ] || go test -C "$dir" -vet=off -c -o "$work/test" # it may be in another module
 	built=$dir verdict=ok end=$((SECONDS + seconds))
 	for ((cases = 100; ; cases *= 3)); do
 		if ! env -C "$dir" "$work/test" -test.run "^$name\$" -test.timeout 20m -rapid.checks $cases -rapid.nofailfile \
