@@ -47,11 +47,12 @@ func TestEventsTellOneLineForEachCause(t *testing.T) {
 	follow.kill()
 	wantFollowedOutage(t, follow.log.String())
 	since = time.Now()
+	schedulers := c.countSchedulers()
 	c.addNode("z0")
 	after := c.awaitSettled()
 	copies := after.copies["db7"]
 	moved := fmt.Sprintf(`moved %d copies to db7 for balance in [\d.]+ m?s`, copies)
-	if c.hasSchedulerMoved(since) { // the next one does not know what its predecessor has decided
+	if c.countSchedulers() > schedulers { // the next one does not know what its predecessor has decided
 		for done := range copies + 1 { // the unknown moves must account for the other copies
 			moved += fmt.Sprintf(`|moved %d cop(y|ies) to db7 for balance, [%d-9] with an unknown outcome`,
 				done, max(1, copies-done))
@@ -239,16 +240,12 @@ func (c *sites) eventsSince(since time.Time, flags ...string) (events []printedE
 	return events
 }
 
-// hasSchedulerMoved reports whether several nodes have made decisions about orders since a time.
-func (c *sites) hasSchedulerMoved(since time.Time) bool {
-	c.t.Helper()
-	nodes := map[uint64]bool{}
-	for _, e := range c.eventsSince(since, "--kind", "placement") {
-		if e.Group == "orders" {
-			nodes[e.Node] = true
-		}
+// countSchedulers returns how often a node has started the scheduler of `meta`, which places the shards.
+func (c *sites) countSchedulers() (starts int) {
+	for _, p := range c.procs {
+		starts += strings.Count(p.log.String(), `msg="scheduler started" index=r2`)
 	}
-	return len(nodes) > 1
+	return starts
 }
 
 // wantTrueFailoverTime compares the time in a line with the time from the fault to the last failover. The line
