@@ -26,6 +26,7 @@ import (
 // three zones they cannot: a second copy in one of the other two zones would not survive another zone's loss either,
 // would use a third more disk, and would move back later. So nothing is copied then, and Decide reports a BlockedGoal.
 // A node that has outlived the failed nodes of its zone is the last resort, because it keeps the zones as they were.
+// A range that only has to survive the loss of a node, as with two zones, may share a zone: that restores its promise.
 //
 // Nodes that only observe do not count when voters are replaced. Otherwise the loss of a distant site, on which nothing
 // depends, would stop the repairs at the site that serves.
@@ -222,14 +223,19 @@ func (p *pass) replacementPace(v *view, g Goal, at slot) (z *zone, slow bool, bl
 
 // replaceDespiteZoneFailure relaxes the rule for failing zones, for a voter that the rule would never let go. It tries
 // the living nodes of the failing zones, and then a zone that has another voter, if the range then survives the loss of
-// any zone. That is possible only with five voters.
+// any zone, which is possible only with five voters, or if it has not promised that.
 func (p *pass) replaceDespiteZoneFailure(q search, out slot, cause string) (*proposal, reason) {
 	q.intoFailingZone = true
 	if change, why := p.replaceVoterBy(&q, out, cause); why != reasonZoneFailure {
 		return change, why
 	}
 	q.zone = nil
-	if change, _ := p.replaceVoterBy(&q, out, cause); change != nil && p.survivesAnyZone(change.voters) {
+	change, why := p.replaceVoterBy(&q, out, cause)
+	promisesZones := p.snap.promised(q.view.rules).Rank >= p.snap.survivalOfTier(p.guard.tier).Rank
+	if !promisesZones {
+		return change, why
+	}
+	if change != nil && p.survivesAnyZone(change.voters) {
 		return change, reasonNone
 	}
 	return nil, reasonZoneFailure
