@@ -13,7 +13,6 @@ import (
 	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/internal/provision"
 	"github.com/cairndb/cairn/internal/provision/declaration"
-	"github.com/cairndb/cairn/node"
 )
 
 // These tests call the package provision as cairn setup and the sidecar of the Helm chart do.
@@ -34,11 +33,11 @@ func (c *cluster) provisionOne(db provision.Database) error {
 }
 
 func (c *cluster) provisioner() *provision.Provisioner {
-	connect := dial.Direct
+	target := c.machines[0].Address()
 	if c.Secure {
-		connect = node.DialAdmin
+		target = "unix://" + c.machines[0].Path("cairn/admin.sock")
 	}
-	conn, err := connect(c.machines[0].Host())
+	conn, err := dial.Direct(target)
 	c.Must(err)
 	c.Cleanup(func() { _ = conn.Close() })
 	return provision.New(provision.Config{Conn: conn, Report: func(line string) { c.Log(line) }})
