@@ -56,7 +56,7 @@ func (s *Shards) HandOverLeaders(ctx context.Context, limit time.Duration) error
 	hasStalled := !handOverAll(ctx, s.registry.all)
 	copies := s.registry.all()
 	for _, c := range copies {
-		if c.isListedAsLeader() && mayLoseWritesInFailover(c.descriptor()) {
+		if c.isListedAsLeader() && leadership.MayLoseWritesInFailover(c.descriptor()) {
 			return fmt.Errorf("it could not hand over the asynchronous shard %s, whose failover could lose writes",
 				c.shardName)
 		}
@@ -67,16 +67,6 @@ func (s *Shards) HandOverLeaders(ctx context.Context, limit time.Duration) error
 		}
 	}
 	return nil
-}
-
-// mayLoseWritesInFailover reports whether a copy that lacks acknowledged writes could replace the leader of a shard.
-func mayLoseWritesInFailover(d *metapb.RangeDescriptor) bool {
-	if desc.ModeOf(d) != desc.ModeAsync || d.Shard.Paused || leadership.FollowsUpstream(d) {
-		return false
-	}
-	return slices.ContainsFunc(d.Replicas, func(r *metapb.Replica) bool {
-		return r.NodeId != d.ShardLeader.GetNodeId() && desc.CanLead(d, r)
-	})
 }
 
 // Drain is like HandOverLeaders, but for a node that stops. Its copies also leave their in-sync sets, and never lead

@@ -6,6 +6,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // Asynchronous shards
@@ -21,6 +22,16 @@ import (
 //   - Lead need not wait for a majority. So the members change only after a Confirm (see OnLeading).
 //
 // TestVolatileModel checks these rules.
+
+// MayLoseWritesInFailover reports whether a copy that lacks acknowledged writes could replace the leader of a shard.
+func MayLoseWritesInFailover(d *metapb.RangeDescriptor) bool {
+	if desc.ModeOf(d) != desc.ModeAsync || d.Shard.Paused || FollowsUpstream(d) {
+		return false
+	}
+	return slices.ContainsFunc(d.Replicas, func(r *metapb.Replica) bool {
+		return r.NodeId != d.ShardLeader.GetNodeId() && desc.CanLead(d, r)
+	})
+}
 
 // crashes is the state of an election in which some copies have crashed.
 type crashes struct {
