@@ -348,8 +348,9 @@ func (n *Node) fail(err error) {
 }
 
 // Stop transfers leadership, drains requests, and closes the store. It waits for the hand-overs of shards until they
-// have made no progress for Config.StopTimeout. Draining then takes at most StopTimeout; the remaining requests are
-// cancelled, which is safe. Both end early with ctx. Stopping the parts may take another StopTimeout.
+// have made no progress for Config.StopTimeout, and up to a minute longer for asynchronous shards. Draining then takes
+// at most StopTimeout; the remaining requests are cancelled, which is safe. Both end early with ctx. Stopping the parts
+// may take another StopTimeout.
 func (n *Node) Stop(ctx context.Context) error {
 	defer n.log.Flush()
 	defer n.tracer.Stop()

@@ -39,7 +39,7 @@ type handOverFailure struct {
 }
 
 // NextRestartStep starts the next step of a restart, if one is due, and returns it with its target. Call it after
-// Accept and OnHandedOver. It returns Stop only once, unless that restart fails.
+// Accept and OnHandedOver. It returns Stop only once, unless that step fails.
 func (n *Node) NextRestartStep(now base.Instant) (RestartStep, *metapb.RestartTarget) {
 	r, target := &n.restart, n.targets.GetRestart()
 	isPermitted := target != nil && base.Incarnation(target.Incarnation) == n.incarnation && now <= r.permitUntil
@@ -67,12 +67,13 @@ func (n *Node) OnHandedOver(now base.Instant) {
 	n.restart.failure = handOverFailure{}
 }
 
-// OnHandOverFailed ends the step HandOver, if the node must not stop for the given reason. The step is repeated after a
-// pause that grows, because each attempt can interrupt the writes of clients.
+// OnHandOverFailed ends either step, if the node must not stop for the given reason. The step HandOver is repeated
+// after a pause that grows, because each attempt can interrupt the writes of clients.
 func (n *Node) OnHandOverFailed(now base.Instant, reason string) {
 	r := &n.restart
 	pause := base.Backoff{Min: minHandOverPause, Max: maxHandOverPause}.Next(r.failure.pause)
 	r.running = NoStep
+	r.handedOverUntil = 0
 	r.failure = handOverFailure{reason: reason, pause: pause, retryAt: now.Add(pause)}
 }
 

@@ -71,6 +71,8 @@ type Host interface {
 	// HandOverLeaders hands over the shards that the node leads, as far as that is possible, and waits for the result.
 	// An error says why the node must not stop.
 	HandOverLeaders(context.Context) error
+	// CheckStop returns the error that HandOverLeaders would return if it could hand over nothing.
+	CheckStop() error
 	// Now returns the time on the node's monotonic clock.
 	Now() base.Instant
 }

@@ -101,6 +101,7 @@ func (*node) IsRecovering() bool                    { return false }
 func (*node) Problem() string                       { return "" }
 func (*node) SetClusterVersion(base.Version) error  { return nil }
 func (*node) HandOverLeaders(context.Context) error { return nil }
+func (*node) CheckStop() error                      { return nil }
 func (*node) Now() base.Instant                     { return 0 }
 
 func (n *node) Range(_ context.Context, _ base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {

@@ -26,22 +26,32 @@ func (d *Delivery) handOverForRestart(t *metapb.RestartTarget) {
 		d.failRestart(t, err)
 		return
 	}
-	err := d.cfg.Host.HandOverLeaders(d.ctx)
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if err != nil {
-		d.core.OnHandOverFailed(d.cfg.Host.Now(), clip(err.Error()))
+	if err := d.cfg.Host.HandOverLeaders(d.ctx); err != nil {
+		d.postponeRestart(err)
 		return
 	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
 	d.core.OnHandedOver(d.cfg.Host.Now())
 	d.continueRestart()
 }
 
+// restart checks the shards again, because the node may have become a leader while it waited for its permit.
 func (d *Delivery) restart(t *metapb.RestartTarget) {
+	if err := d.cfg.Host.CheckStop(); err != nil {
+		d.postponeRestart(err)
+		return
+	}
 	d.recordEvent(t.OpId, clusterpb.Detail_DETAIL_RESTARTING, "restarting for operation %d", t.OpId)
 	if err := d.cfg.Process.Restart(t); err != nil {
 		d.failRestart(t, err)
 	}
+}
+
+func (d *Delivery) postponeRestart(err error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.core.OnHandOverFailed(d.cfg.Host.Now(), clip(err.Error()))
 }
 
 func (d *Delivery) failRestart(t *metapb.RestartTarget, err error) {

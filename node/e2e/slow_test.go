@@ -266,10 +266,48 @@ func TestRestartWaitsForHandOverOfAsyncShard(t *testing.T) {
 	c.awaitOutput(reason, "op ls")
 	c.locked(func() { c.refusal = nil })
 	c.awaitOutput("1 of 1 nodes changed", "op ls --all")
-	c.wantOutput("planned hand-over from db1", "events --all --group orders")
-	if events := c.cairn("events", "--all", "--group", "orders"); strings.Contains(events, "failover") {
-		t.Errorf("got a failover:\n%s", events)
-	}
+	c.wantNoFailover()
+}
+
+func TestStopWaitsLongerForAsyncShard(t *testing.T) {
+	c := startSlow(t, "", 0, "--replication async")
+	c.refuseFor(30 * time.Second)
+	c.stopLeadingNode()
+	c.wantNoFailover()
+}
+
+func TestStopOfAgentWaitsLongerForAsyncShard(t *testing.T) {
+	c := startSlow(t, "", 0, "--replication async")
+	c.refuseFor(30 * time.Second)
+	c.stopAgents[0]()
+	c.wantNoFailover()
+}
+
+// A signal is an order, so the node obeys it in the end, and says what that can cost.
+func TestStopGivesUpOnAsyncShard(t *testing.T) {
+	c := startSlow(t, "", 0, "--replication async")
+	c.refuseFor(time.Hour)
+	mustDo(t, c.procs[0].cmd.Process.Signal(syscall.SIGTERM))
+	c.procs[0].wait(2 * time.Minute)
+	wantMatch(t, c.procs[0].log.String(), "a failover can lose the latest writes.*orders/0")
+	c.awaitOutput(`led +db[23]`, "shard show orders/0")
+}
+
+// An operator who stops a whole database must not wait for successors that have stopped too.
+func TestStopDoesNotWaitForAsyncShardWithoutSuccessor(t *testing.T) {
+	c := startSlow(t, "", 0, "--replication async")
+	c.stopAgents[2]()
+	c.stopAgents[1]()
+	began := time.Now()
+	c.stopAgents[0]()
+	wantWithin(t, "the stop", time.Since(began), 15*time.Second)
+}
+
+// refuseFor lets each PrepareYield fail for the given time.
+func (c *slowCluster) refuseFor(d time.Duration) {
+	c.locked(func() { c.refusal = errors.New("the checkpoint has failed") })
+	end := time.AfterFunc(d, func() { c.locked(func() { c.refusal = nil }) })
+	c.t.Cleanup(func() { end.Stop() })
 }
 
 func TestRefusedPreparationsDelayNoStop(t *testing.T) {
@@ -298,6 +336,12 @@ func (c *slowCluster) stopLeadingNode() {
 func (c *slowCluster) wantHandOver() {
 	c.t.Helper()
 	mustDo(c.t, <-c.results)
+	c.wantNoFailover()
+}
+
+// wantNoFailover waits until db1 has a successor, and checks that db1 has handed over to it.
+func (c *slowCluster) wantNoFailover() {
+	c.t.Helper()
 	c.awaitOutput(`led +db[23]`, "shard show orders/0")
 	c.awaitOutput("planned hand-over from db1", "events --all --group orders")
 	if events := c.cairn("events", "--all", "--group", "orders"); strings.Contains(events, "failover") {

@@ -2,20 +2,49 @@ package shards
 
 import (
 	"context"
+	"fmt"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/stall"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
 // drain prepares copies for the stop of their node or storage. It hands over the shards that they lead, and then takes
-// them out of their in-sync sets. It gives up when it has made no progress for limit.
+// them out of their in-sync sets. It gives up when it has made no progress for limit. Asynchronous shards come first,
+// and get more time.
 func drain(ctx context.Context, limit time.Duration, copies func() []*localCopy) {
+	handOverAsync(ctx, copies())
 	ctx, cancel := withDrainTimeout(ctx, limit, copies)
 	defer cancel()
 	if handOverAll(ctx, copies) {
 		leaveSets(ctx, agentwire.ConvertAll(copies(), func(c *localCopy) *inSyncSet { return &c.inSync }))
+	}
+	for _, c := range copies() {
+		if err := c.checkStop(); err != nil {
+			c.host.logger.Warn("stopping as ordered, although a failover can lose the latest writes", "reason", err)
+		}
+	}
+}
+
+// handOverAsync hands over the shards whose failover could lose writes. Unlike handOverAll, it also waits for a
+// successor that lags, and it ends after asyncDrainTimeout. It does not wait if no other copy could take over, because
+// the operator may be stopping them all. For the same reason, it ignores a shard that comes back.
+func handOverAsync(ctx context.Context, copies []*localCopy) {
+	ctx, cancel := context.WithTimeout(ctx, asyncDrainTimeout)
+	defer cancel()
+	atRisk := func() []*localCopy {
+		copies = slices.DeleteFunc(copies, func(c *localCopy) bool { return c.checkStop() == nil })
+		return copies
+	}
+	mayFindSuccessor := func(c *localCopy) bool { return c.handOver.mayFindSuccessor(ctx) }
+	for handOverAll(ctx, atRisk) && slices.ContainsFunc(atRisk(), mayFindSuccessor) {
+		select {
+		case <-time.After(transferRetry):
+		case <-ctx.Done():
+		}
 	}
 }
 
@@ -72,6 +101,22 @@ func (p *drainProgress) advances(copies []*localCopy) bool {
 	hasFewerLeaders := leaders < p.fewestLeaders
 	p.fewestLeaders = min(p.fewestLeaders, leaders)
 	return hasFewerLeaders || isPreparing
+}
+
+// checkStop implements Shards.CheckStop for one copy.
+func (c *copyState) checkStop() error {
+	view, err := c.loadView()
+	if err != nil {
+		return fmt.Errorf("it cannot read whether it leads the shard %s: %w", c.shardName, err)
+	}
+	if view == nil || view.Descriptor.GetShardLeader().GetNodeId() != uint64(c.host.node) {
+		return nil
+	}
+	if leadership.MayLoseWritesInFailover(view.Descriptor) {
+		return fmt.Errorf("it could not hand over the asynchronous shard %s, whose failover could lose writes",
+			c.shardName)
+	}
+	return nil
 }
 
 // isListedAsLeader reports whether the descriptor names the copy's node as the shard's leader.

@@ -109,6 +109,23 @@ func (h *handOver) checkAll(ctx context.Context) (since time.Time) {
 	return since
 }
 
+// mayFindSuccessor reports whether this node leads the shard, and another copy could take over once it has caught up.
+// It asks the other copies. It also returns true if it cannot read the descriptor.
+func (h *handOver) mayFindSuccessor(ctx context.Context) bool {
+	c := h.copy
+	view, err := c.loadView()
+	if st, _ := c.host.store.State(c.id); view == nil || st.Role != raftgroup.Leader {
+		return err != nil
+	}
+	d := view.Descriptor
+	obstacles := h.successors.known(d, h.checkAll(ctx))
+	return slices.ContainsFunc(d.Replicas, func(r *metapb.Replica) bool {
+		node := base.NodeID(r.NodeId)
+		isUp := node != c.host.node && c.host.store.SupportedBy(node)
+		return isUp && desc.CanLead(d, r) && obstacles[base.ReplicaID(r.ReplicaId)] == ""
+	})
+}
+
 // start hands a shard over to any voter whose copy has caught up and has no obstacle, and reports whether a
 // hand-over is in progress. The choice spreads the shards of a node over the other nodes. It avoids the copies that
 // have reported an obstacle since the given time. An optional filter reduces the candidates further.

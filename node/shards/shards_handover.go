@@ -2,7 +2,6 @@ package shards
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"time"
 
@@ -10,7 +9,6 @@ import (
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -47,23 +45,30 @@ func (s *Shards) PreparesHandOver(id base.RangeID) bool {
 // copy that could take over, when the hand-overs have made no progress for limit, or when ctx ends. The copies keep
 // following, and may lead again. It must not be called concurrently with itself.
 //
-// It returns an error if the node still leads a shard whose failover could lose acknowledged writes.
+// It returns the error of CheckStop afterwards.
 func (s *Shards) HandOverLeaders(ctx context.Context, limit time.Duration) error {
 	s.host.handsOverAll.Store(true)
 	defer s.host.handsOverAll.Store(false)
 	ctx, cancel := withDrainTimeout(ctx, limit, s.registry.all)
 	defer cancel()
 	hasStalled := !handOverAll(ctx, s.registry.all)
-	copies := s.registry.all()
-	for _, c := range copies {
-		if c.isListedAsLeader() && leadership.MayLoseWritesInFailover(c.descriptor()) {
-			return fmt.Errorf("it could not hand over the asynchronous shard %s, whose failover could lose writes",
-				c.shardName)
-		}
+	if err := s.CheckStop(); err != nil {
+		return err
 	}
 	if hasStalled {
-		for _, c := range copies {
+		for _, c := range s.registry.all() {
 			c.handOver.abandon()
+		}
+	}
+	return nil
+}
+
+// CheckStop returns an error if this node leads a shard whose failover could lose acknowledged writes, or if it cannot
+// tell. It changes nothing, but reads the disk for each hibernated replica.
+func (s *Shards) CheckStop() error {
+	for _, c := range s.registry.all() {
+		if err := c.checkStop(); err != nil {
+			return err
 		}
 	}
 	return nil
