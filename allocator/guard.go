@@ -26,7 +26,7 @@ import (
 // three zones they cannot: a second copy in one of the other two zones would not survive another zone's loss either,
 // would use a third more disk, and would move back later. So nothing is copied then, and Decide reports a BlockedGoal.
 // A node that has outlived the failed nodes of its zone is the last resort, because it keeps the zones as they were.
-// A range that only has to survive the loss of a node, as with two zones, may share a zone: that restores its promise.
+// A range that only has to survive the loss of a node or a rack may share a zone, because that restores its promise.
 //
 // Nodes that only observe do not count when voters are replaced. Otherwise the loss of a distant site, on which nothing
 // depends, would stop the repairs at the site that serves.

@@ -136,6 +136,9 @@ func (s *story) policy(t *testing.T, c *datadriven.TestData) {
 			p.WindowClosed = "the maintenance window is closed until Saturday"
 		case "tier":
 			p.FailedTier = a.Vals[0]
+		case "no-balance":
+		default:
+			t.Fatalf("unknown argument %q of policy", a.Key)
 		}
 	}
 	for _, line := range strings.Split(c.Input, "\n") {
@@ -163,6 +166,8 @@ func placement(t *testing.T, words []string) (p allocator.Placement) {
 			p.Replicas = int(number(t, v))
 		case "group":
 			p.Group = v
+		case "survive":
+			p.Survive = v
 		case "at-least":
 			p.AtLeast = int(number(t, v))
 		case "witnesses":

@@ -140,8 +140,9 @@ func surviveKey() Key {
 	k := tierKey("survive", "the loss that every range must survive (default: the most that the nodes have allowed)",
 		func(p *metapb.PolicyRecord) *string { return &ensurePlacement(p).Survive })
 	k.Takes, k.PerKeyspace = "none, node, or the key of a locality tier such as zone", true
-	return k.withDetails("This is the promise that cairn status checks. It does not change the placement, because " +
-		"Cairn always spreads replicas as widely as it can. The default rises when you add nodes or zones, but does " +
+	return k.withDetails("This is the promise that cairn status checks. Cairn always spreads replicas as widely " +
+		"as it can. But after a whole zone has failed, a range that need not survive that loss is repaired even if " +
+		"its replicas must then share a zone. The default rises when you add nodes or zones, but does " +
 		"not fall when they are lost or removed. Cairn's own keyspaces (root, meta and sys) owe the strongest " +
 		"promise of any other keyspace or shard group.")
 }

@@ -1,6 +1,7 @@
 package scheduler
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -63,4 +64,18 @@ func TestTroubleIsExcusedOnlyBrieflyAndOnlyAfterSuccess(t *testing.T) {
 	nodes[2].State = metapb.NodeState_NODE_STATE_SUSPECT
 	s.SetNodes(nodes, nil)
 	check(0, "its node is suspect", "broken")
+}
+
+// The status compares these nodes with its own view, because a scheduler can hear of a suspect node later.
+func TestVerdictsNameTheNodesThatCountAsWorking(t *testing.T) {
+	s := New(Config{})
+	s.SetNodes([]*metapb.NodeRecord{
+		{NodeId: 1, State: metapb.NodeState_NODE_STATE_ACTIVE},
+		{NodeId: 2, State: metapb.NodeState_NODE_STATE_SUSPECT},
+		{NodeId: 3, State: metapb.NodeState_NODE_STATE_LEAVING},
+		{NodeId: 4, State: metapb.NodeState_NODE_STATE_FAILED},
+	}, nil)
+	if got, want := s.Verdicts().LiveNodes, []uint64{1, 3}; !slices.Equal(got, want) {
+		t.Errorf("got the live nodes %v, want %v", got, want)
+	}
 }
