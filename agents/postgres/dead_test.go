@@ -108,8 +108,9 @@ func TestCrashLoopIsDownAndSuspendedStandbyIsRestarted(t *testing.T) {
 	c.Cairn("policy", "set", "balance=off")
 	standbys := c.others(c.healthy())
 	c.Await("the report of the crash loop", func() error {
-		if standbys[0].check("/replica") == nil {
-			standbys[0].SignalPIDs(syscall.SIGKILL, standbys[0].postmaster())
+		// The endpoint still answers for a moment after a kill, when the server may have no PID file.
+		if pid := standbys[0].postmaster(); pid != 0 && standbys[0].check("/replica") == nil {
+			standbys[0].SignalPIDs(syscall.SIGKILL, pid)
 		}
 		out, err := c.Try("status")
 		return errors.Join(err, rig.Contains(out, "the server keeps crashing"))
