@@ -250,6 +250,8 @@ func breakNode(part string, start func(m *virtual.Machine, fails func() bool) (s
 		return fmt.Sprintf("the %s of %s fails at one place in %d", part, n.Name, p.oneIn),
 			func(ctx context.Context) error {
 				stop()
+				// A node that fails while it starts closes its store before it exits, and so waits for its disk.
+				c.Machines[n.Index].StallDisk(false)
 				cluster.Sleep(ctx, exitTimeout)
 				return stopRestarts()
 			}, nil
