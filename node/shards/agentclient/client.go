@@ -150,6 +150,7 @@ func (a *Client) Run(ctx context.Context, copies Copies) {
 	silenceTimer := time.AfterFunc(leadership.LoanTimeout, func() {
 		a.reportNotAttached(ctx, clusterpb.Kind_KIND_AGENT_DETACHED, noAnswer(leadership.LoanTimeout))
 	})
+	wasAttached := false
 	for ctx.Err() == nil {
 		notBefore := time.After(base.RetryMax)
 		next, err := a.attach(ctx, false /* restored */)
@@ -158,10 +159,13 @@ func (a *Client) Run(ctx context.Context, copies Copies) {
 		if status.Code(err) == codes.PermissionDenied && a.cfg.IsRestored(ctx) {
 			next, err = a.attach(ctx, true /* restored */)
 		}
+		// Just after a session, the connection can still look ready although the agent is gone. That is no refusal.
+		isGone := wasAttached && status.Code(err) == codes.Unavailable
+		wasAttached = err == nil
 		if err == nil {
 			a.refusal.Store(nil)
 			a.reportNotAttached(ctx, clusterpb.Kind_KIND_AGENT_DETACHED, a.serve(ctx, copies, next))
-		} else if reason := status.Convert(err).Message(); reason != a.Refusal() {
+		} else if reason := status.Convert(err).Message(); !isGone && reason != a.Refusal() {
 			a.refusal.Store(&reason)
 			a.reportNotAttached(ctx, clusterpb.Kind_KIND_REFUSED, err)
 		}
