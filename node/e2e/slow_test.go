@@ -32,6 +32,7 @@ type slowCluster struct {
 	isSlow  bool
 	refusal error // of each PrepareYield
 	hangs   bool  // each PrepareYield waits until it is cancelled
+	lags    bool  // each leader reports that its followers have not caught up
 
 	fenceTime time.Duration // that each Fence takes; mu guards it
 }
@@ -71,6 +72,11 @@ func (db *slowDB) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, 
 		for i := range all {
 			if db.done > 0 {
 				all[i].Conditions = append(all[i].Conditions, shard.Condition{Kind: "slow", Done: db.done})
+			}
+			if db.cluster.lags {
+				for j := range all[i].Followers {
+					all[i].Followers[j].CaughtUp = false
+				}
 			}
 		}
 	})
@@ -125,8 +131,9 @@ func (db *slowDB) Drop(ctx context.Context, id shard.ID) error {
 	return db.DB.Drop(ctx, id)
 }
 
-// startSlow starts three nodes, and lets db1 lead. The method is slow until its first call ends.
-func startSlow(t *testing.T, method string, duration time.Duration, flags string) *slowCluster {
+// startSlow starts three nodes, and lets db1 lead. The method is slow until its first call ends. Each node also gets
+// an ordinary database for each of the other groups, which the caller creates.
+func startSlow(t *testing.T, method string, duration time.Duration, flags string, otherGroups ...string) *slowCluster {
 	needMachines(t)
 	const nodes = 3
 	c := &slowCluster{cluster: &cluster{t: t}, method: method, duration: duration, results: make(chan error, nodes)}
@@ -139,8 +146,16 @@ func startSlow(t *testing.T, method string, duration time.Duration, flags string
 			return &slowDB{DB: s.(*shardkv.DB), cluster: c}
 		})
 		c.stopAgents = append(c.stopAgents, stop)
-		p := newProc(t, name, addr, "--name", name, "--join", strings.Join(addrs[:nodes], ","),
-			"--bootstrap-expect", fmt.Sprint(nodes), "--agent", "group=orders,socket="+socket+",endpoint="+endpoint)
+		args := []string{
+			"--name", name, "--join", strings.Join(addrs[:nodes], ","), "--bootstrap-expect", fmt.Sprint(nodes),
+			"--agent", "group=orders,socket=" + socket + ",endpoint=" + endpoint,
+		}
+		for _, group := range otherGroups {
+			socket, endpoint := socket+group, freeAddrs(t, 1)[0]
+			serveAgent(t, socket, endpoint, func(s shard.Storage) shard.Storage { return s })
+			args = append(args, "--agent", "group="+group+",socket="+socket+",endpoint="+endpoint)
+		}
+		p := newProc(t, name, addr, args...)
 		p.start()
 		c.procs = append(c.procs, p)
 	}
@@ -280,6 +295,28 @@ func TestStopOfAgentWaitsLongerForAsyncShard(t *testing.T) {
 	c := startSlow(t, "", 0, "--replication async")
 	c.refuseFor(30 * time.Second)
 	c.stopAgents[0]()
+	c.wantNoFailover()
+}
+
+// Followers that are slower than the clients catch up only when the leader stops its writes.
+func TestStopHandsAsyncShardToLaggingCopy(t *testing.T) {
+	c := startSlow(t, "", 0, "--replication async")
+	c.locked(func() { c.lags = true })
+	c.stopLeadingNode()
+	c.wantNoFailover()
+}
+
+func TestStopHandsOverOtherShardsBeforeStuckAsyncShard(t *testing.T) {
+	c := startSlow(t, "", 0, "--replication async", "carts")
+	c.wantOutput("exit 0", "shard-group create carts --shards 1 --wait")
+	c.awaitOutput("exit 0", "shard transfer carts/0 --to db1")
+	c.awaitOutput(`(?s)(caught up.*){2}`, "shard show carts/0")
+	c.refuseFor(40 * time.Second)
+	began := time.Now()
+	mustDo(t, c.procs[0].cmd.Process.Signal(syscall.SIGTERM))
+	c.awaitOutput(`led +db[23]`, "shard show carts/0")
+	wantWithin(t, "the hand-over of the other shard", time.Since(began), 15*time.Second)
+	c.procs[0].wait(time.Minute)
 	c.wantNoFailover()
 }
 

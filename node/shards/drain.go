@@ -13,14 +13,12 @@ import (
 )
 
 // drain prepares copies for the stop of their node or storage. It hands over the shards that they lead, and then takes
-// them out of their in-sync sets. It gives up when it has made no progress for limit. Asynchronous shards come first,
-// and get more time.
+// them out of their in-sync sets. It gives up when it has made no progress for limit. Asynchronous shards that remain
+// then get more time.
 func drain(ctx context.Context, limit time.Duration, copies func() []*localCopy) {
-	handOverAsync(ctx, copies())
-	ctx, cancel := withDrainTimeout(ctx, limit, copies)
-	defer cancel()
-	if handOverAll(ctx, copies) {
-		leaveSets(ctx, agentwire.ConvertAll(copies(), func(c *localCopy) *inSyncSet { return &c.inSync }))
+	handOverAndLeave(ctx, limit, copies)
+	if hasWaited := handOverAsync(ctx, copies()); hasWaited {
+		handOverAndLeave(ctx, limit, copies) // the copies of a stopping storage may have got shards meanwhile
 	}
 	for _, c := range copies() {
 		if err := c.checkStop(); err != nil {
@@ -29,23 +27,35 @@ func drain(ctx context.Context, limit time.Duration, copies func() []*localCopy)
 	}
 }
 
-// handOverAsync hands over the shards whose failover could lose writes. Unlike handOverAll, it also waits for a
-// successor that lags, and it ends after asyncDrainTimeout. It does not wait if no other copy could take over, because
-// the operator may be stopping them all. For the same reason, it ignores a shard that comes back.
-func handOverAsync(ctx context.Context, copies []*localCopy) {
-	ctx, cancel := context.WithTimeout(ctx, asyncDrainTimeout)
+func handOverAndLeave(ctx context.Context, limit time.Duration, copies func() []*localCopy) {
+	ctx, cancel := withDrainTimeout(ctx, limit, copies)
 	defer cancel()
-	atRisk := func() []*localCopy {
-		copies = slices.DeleteFunc(copies, func(c *localCopy) bool { return c.checkStop() == nil })
-		return copies
+	if handOverAll(ctx, copies) {
+		leaveSets(ctx, agentwire.ConvertAll(copies(), func(c *localCopy) *inSyncSet { return &c.inSync }))
 	}
-	mayFindSuccessor := func(c *localCopy) bool { return c.handOver.mayFindSuccessor(ctx) }
-	for handOverAll(ctx, atRisk) && slices.ContainsFunc(atRisk(), mayFindSuccessor) {
+}
+
+// handOverAsync hands over the shards whose failover could lose writes, even to copies that lag. It gives up when it
+// has made no progress for asyncDrainTimeout. It does not wait if no other copy could take over, because the operator
+// may be stopping them all. For the same reason, it ignores a shard that comes back.
+func handOverAsync(ctx context.Context, copies []*localCopy) (hasWaited bool) {
+	ctx, cancel := withDrainTimeout(ctx, asyncDrainTimeout, func() []*localCopy { return copies })
+	defer cancel()
+	for atRisk := slices.Clone(copies); ctx.Err() == nil; hasWaited = true {
+		atRisk = slices.DeleteFunc(atRisk, func(c *localCopy) bool { return c.checkStop() == nil })
+		inProgress := false
+		for _, c := range atRisk {
+			inProgress = c.handOver.startDespiteLag(ctx) || inProgress
+		}
+		if !inProgress {
+			break
+		}
 		select {
 		case <-time.After(transferRetry):
 		case <-ctx.Done():
 		}
 	}
+	return hasWaited
 }
 
 // handOverAll hands over the shards that the copies lead, as far as other copies can take over. It calls copies again

@@ -109,9 +109,10 @@ func (h *handOver) checkAll(ctx context.Context) (since time.Time) {
 	return since
 }
 
-// mayFindSuccessor reports whether this node leads the shard, and another copy could take over once it has caught up.
-// It asks the other copies. It also returns true if it cannot read the descriptor.
-func (h *handOver) mayFindSuccessor(ctx context.Context) bool {
+// startDespiteLag hands a shard over to the fit copy that lags least, which can catch up while Yield holds the writes
+// back. It asks the other copies. It reports whether a hand-over is in progress, or may still be possible because the
+// descriptor could not be read.
+func (h *handOver) startDespiteLag(ctx context.Context) bool {
 	c := h.copy
 	view, err := c.loadView()
 	if st, _ := c.host.store.State(c.id); view == nil || st.Role != raftgroup.Leader {
@@ -119,11 +120,17 @@ func (h *handOver) mayFindSuccessor(ctx context.Context) bool {
 	}
 	d := view.Descriptor
 	obstacles := h.successors.known(d, h.checkAll(ctx))
-	return slices.ContainsFunc(d.Replicas, func(r *metapb.Replica) bool {
-		node := base.NodeID(r.NodeId)
-		isUp := node != c.host.node && c.host.store.SupportedBy(node)
-		return isUp && desc.CanLead(d, r) && obstacles[base.ReplicaID(r.ReplicaId)] == ""
-	})
+	status := c.latestStatus()
+	lags := map[base.ReplicaID]leadership.Lag{}
+	for _, r := range d.Replicas {
+		id, node := base.ReplicaID(r.ReplicaId), base.NodeID(r.NodeId)
+		if c.host.store.SupportedBy(node) && obstacles[id] == "" {
+			f := follower(&status, r)
+			lags[id] = leadership.Lag{CaughtUp: f.CaughtUp, Stalled: f.Stalled, Bytes: f.BytesLeft}
+		}
+	}
+	to := leadership.ClosestSuccessor(d, lags)
+	return to != 0 && h.request(to, false /* forced */)
 }
 
 // start hands a shard over to any voter whose copy has caught up and has no obstacle, and reports whether a

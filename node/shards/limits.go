@@ -179,8 +179,9 @@ const (
 	// processDrainTimeout is how long the hand-overs of a stopping agent, or of another process with owners, may make
 	// no progress. That process may then stop, and its remaining shards fail over.
 	processDrainTimeout = 10 * time.Second
-	// asyncDrainTimeout is how much longer a node or an agent that stops tries to hand over its asynchronous shards.
-	asyncDrainTimeout = time.Minute
+	// asyncDrainTimeout is how long the last hand-overs of asynchronous shards may make no progress, when their node or
+	// agent stops. With the ordinary hand-overs that follow, they delay the stop by a minute.
+	asyncDrainTimeout = 50 * time.Second
 	// handOverPoll is the interval at which a stopping node looks for shards that it still leads.
 	handOverPoll = 50 * time.Millisecond // varies in [10 * time.Millisecond, 200 * time.Millisecond]
 	// handOverSlotTimeout is the longest time for which a hand-over delays others. A hand-over that takes longer is

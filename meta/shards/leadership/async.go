@@ -33,6 +33,40 @@ func MayLoseWritesInFailover(d *metapb.RangeDescriptor) bool {
 	})
 }
 
+// Lag is how far a copy is behind, as its leader sees it.
+type Lag struct {
+	CaughtUp bool  // it acknowledges records as fast as they come
+	Stalled  bool  // it has stopped acknowledging them
+	Bytes    int64 // that it lacks
+}
+
+// ClosestSuccessor chooses the copy that should take over from a leader that has to stop. It is the one that will
+// probably hold all writes first. Only the replicas in lags are candidates. It returns 0 if none of them can lead.
+func ClosestSuccessor(d *metapb.RangeDescriptor, lags map[base.ReplicaID]Lag) (closest base.ReplicaID) {
+	for _, r := range d.Replicas {
+		id := base.ReplicaID(r.ReplicaId)
+		lag, isCandidate := lags[id]
+		inNew, _ := desc.Votes(r.Role)
+		if !isCandidate || !inNew || !desc.CanLead(d, r) || r.NodeId == d.ShardLeader.GetNodeId() {
+			continue
+		}
+		if closest == 0 || lag.isLess(lags[closest]) {
+			closest = id
+		}
+	}
+	return closest
+}
+
+func (l Lag) isLess(other Lag) bool {
+	switch {
+	case l.CaughtUp != other.CaughtUp:
+		return l.CaughtUp
+	case l.Stalled != other.Stalled:
+		return other.Stalled
+	}
+	return l.Bytes < other.Bytes
+}
+
 // crashes is the state of an election in which some copies have crashed.
 type crashes struct {
 	waitsSince base.Instant // since when only the crashed copies complete a majority; 0: not yet

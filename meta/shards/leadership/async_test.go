@@ -134,3 +134,24 @@ func TestSuccessorThatHasCrashedDoesNotTakeOver(t *testing.T) {
 		t.Errorf("got %+v, want a transfer", got)
 	}
 }
+
+func TestClosestSuccessor(t *testing.T) {
+	type lags = map[base.ReplicaID]Lag
+	for name, c := range map[string]struct {
+		lags lags
+		want base.ReplicaID
+	}{
+		"no candidate":                 {nil, 0},
+		"never the leader":             {lags{1: {CaughtUp: true}}, 0},
+		"the only candidate":           {lags{3: {Stalled: true, Bytes: 9}}, 3},
+		"fewer bytes":                  {lags{2: {Bytes: 9}, 3: {Bytes: 1}}, 3},
+		"caught up, with more bytes":   {lags{2: {Bytes: 1}, 3: {CaughtUp: true, Bytes: 9}}, 3},
+		"not stalled, with more bytes": {lags{2: {Stalled: true, Bytes: 1}, 3: {Bytes: 9}}, 3},
+	} {
+		d := newModel(1, nil).committed
+		d.ShardLeader = &metapb.ShardLeader{Epoch: 1, ReplicaId: 1, NodeId: 1}
+		if got := ClosestSuccessor(d, c.lags); got != c.want {
+			t.Errorf("%s: got replica %d, want %d", name, got, c.want)
+		}
+	}
+}
