@@ -81,14 +81,14 @@ func TestNodeRepeatsFailedHandOverAfterGrowingPause(t *testing.T) {
 		}
 	}
 	wantAfter(0, rollout.HandOver, "with the first permit")
-	n.OnHandOverFailed(now, "stuck")
+	n.OnRestartPostponed(now, "stuck")
 	wantAfter(0, rollout.NoStep, "just after a failure")
 	wantAfter(time.Second, rollout.HandOver, "after the first pause")
 	if n.HandingOver() || n.RestartObstacle() != "stuck" {
 		t.Errorf("in a repetition, got progress %t and obstacle %q", n.HandingOver(), n.RestartObstacle())
 	}
 
-	n.OnHandOverFailed(now, "stuck")
+	n.OnRestartPostponed(now, "stuck")
 	wantAfter(time.Second, rollout.NoStep, "in the second pause")
 	permit = &metapb.Targets{Restart: &metapb.RestartTarget{OpId: 2, Incarnation: 1}}
 	wantAfter(0, rollout.HandOver, "in another operation")

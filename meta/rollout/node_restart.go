@@ -15,7 +15,7 @@ type RestartStep uint8
 // The steps of a restart.
 const (
 	NoStep   RestartStep = iota
-	HandOver             // hand over the shards, and then call OnHandedOver or OnHandOverFailed
+	HandOver             // hand over the shards, and then call OnHandedOver or OnRestartPostponed
 	Stop                 // stop the node, and start it again
 )
 
@@ -67,9 +67,9 @@ func (n *Node) OnHandedOver(now base.Instant) {
 	n.restart.failure = handOverFailure{}
 }
 
-// OnHandOverFailed ends either step, if the node must not stop for the given reason. The step HandOver is repeated
+// OnRestartPostponed ends either step, if the node must not stop for the given reason. The step HandOver is repeated
 // after a pause that grows, because each attempt can interrupt the writes of clients.
-func (n *Node) OnHandOverFailed(now base.Instant, reason string) {
+func (n *Node) OnRestartPostponed(now base.Instant, reason string) {
 	r := &n.restart
 	pause := base.Backoff{Min: minHandOverPause, Max: maxHandOverPause}.Next(r.failure.pause)
 	r.running = NoStep
@@ -77,7 +77,7 @@ func (n *Node) OnHandOverFailed(now base.Instant, reason string) {
 	r.failure = handOverFailure{reason: reason, pause: pause, retryAt: now.Add(pause)}
 }
 
-// RestartObstacle returns the reason of OnHandOverFailed, or "" if the last hand-over has not ended that way.
+// RestartObstacle returns the reason of OnRestartPostponed, or "" if the last hand-over has not ended that way.
 func (n *Node) RestartObstacle() string { return n.restart.failure.reason }
 
 // OnRestartFailed ends either step, if the node cannot restart and keeps running. The caller must report the failure,

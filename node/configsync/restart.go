@@ -51,7 +51,7 @@ func (d *Delivery) restart(t *metapb.RestartTarget) {
 func (d *Delivery) postponeRestart(err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.core.OnHandOverFailed(d.cfg.Host.Now(), clip(err.Error()))
+	d.core.OnRestartPostponed(d.cfg.Host.Now(), clip(err.Error()))
 }
 
 func (d *Delivery) failRestart(t *metapb.RestartTarget, err error) {
