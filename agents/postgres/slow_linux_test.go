@@ -47,14 +47,19 @@ func (m *machine) delayCalls(pid int, calls string) (undo func()) {
 	return func() { tracer.Stop(syscall.SIGTERM) }
 }
 
+// runBefore makes a program of LinkPrograms run a shell command first, if it gets the given first argument.
+func (m *machine) runBefore(name, argument, command string) {
+	path := m.Path("bin/" + name)
+	original, err := os.Readlink(path)
+	script := fmt.Sprintf("#!/bin/sh\ncase $1 in %s) %s; esac\nexec %s \"$@\"\n", argument, command, original)
+	m.cluster.Must(errors.Join(err, os.WriteFile(path+".new", []byte(script), 0o755), os.Rename(path+".new", path)))
+}
+
 // holdProgram makes the next run of a program of LinkPrograms with a first argument wait. The result waits for that
 // run, calls delayCalls for it, and lets it continue.
 func (m *machine) holdProgram(name, argument string) (delay func(calls string) (undo func())) {
-	c, path, gate := m.cluster, m.Path("bin/"+name), m.ownDir("gate")
-	original, err := os.Readlink(path)
-	script := fmt.Sprintf("#!/bin/sh\ncase $1 in %s) echo $$ >%s/pid\n"+
-		"until [ -e %[2]s/open ]; do sleep 0.1; done; esac\nexec %s \"$@\"\n", argument, gate, original)
-	c.Must(errors.Join(err, os.WriteFile(path+".new", []byte(script), 0o755), os.Rename(path+".new", path)))
+	c, gate := m.cluster, m.ownDir("gate")
+	m.runBefore(name, argument, fmt.Sprintf("echo $$ >%s/pid; until [ -e %[1]s/open ]; do sleep 0.1; done", gate))
 	return func(calls string) func() {
 		var pid int
 		c.Await("a run of "+name, func() error {
@@ -186,6 +191,19 @@ func TestSlowCrashRecoveryIsAwaited(t *testing.T) {
 	if starts := strings.Count(m.Read("pg/0/server.log"), "starting PostgreSQL"); starts != 1 {
 		t.Errorf("the server has started %d times, want once", starts)
 	}
+}
+
+// The time for the checks before a promotion ends between two queries, so the session stays open.
+func TestSlowCheckOfSettingsDoesNotPreventPromotion(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.config["bin_dir"] = m.LinkPrograms(*binDir) })
+	old := c.healthy()
+	for _, m := range c.others(old) {
+		m.runBefore("postgres", "-C", "sleep 4 >&- 2>&-")
+		m.exec("alter system set max_files_per_process = 999", "select pg_reload_conf()")
+		m.awaitValue("select count(*) from pg_settings where pending_restart", "1")
+	}
+	old.Kill()
+	c.successor(old).wantLog("promoting the server without its pending restart", 1)
 }
 
 func TestSlowReplayOfSuccessorIsAwaited(t *testing.T) {

@@ -141,7 +141,7 @@ func (i *inspector) checkFiles(ctx context.Context, conn *pgx.Conn) (string, err
 }
 
 func (i *inspector) checkAddress(ctx context.Context, conn *pgx.Conn) (string, error) {
-	if err := i.local.CheckListening(ctx, conn); err != nil && !conn.IsClosed() {
+	if err := i.local.CheckListening(ctx, conn); err != nil && !session.IsInterrupted(ctx, conn) {
 		return err.Error(), nil
 	}
 	return "", ctx.Err()

@@ -341,8 +341,8 @@ func (in *Instance) ParseSettings(ctx context.Context, conn *pgx.Conn) (string, 
 	if exit, ok := errors.AsType[*exec.ExitError](err); !ok || !exit.Exited() {
 		return "", err
 	}
-	if err := session.CheckConfigFiles(ctx, conn); err != nil && !conn.IsClosed() { // this error has the line number
-		return err.Error(), nil
+	if err := session.CheckConfigFiles(ctx, conn); err != nil && !session.IsInterrupted(ctx, conn) {
+		return err.Error(), nil // this error has the line number
 	}
 	if m := conf.RejectedParameter.FindStringSubmatch(server.StderrOf(err)); m != nil {
 		return "the server would not start: " + m[1], nil

@@ -95,7 +95,7 @@ func (p *Promoter) inspectStandby(
 	if err == nil && !restart {
 		err = p.local.CheckListening(queryCtx, own.Conn)
 	}
-	if err != nil && (own.Conn == nil || own.Conn.IsClosed()) && p.local.Server().Running() {
+	if err != nil && session.IsInterrupted(queryCtx, own.Conn) && p.local.Server().Running() {
 		p.local.Log().Warn("promoting the server without a session", "reason", err)
 		err = p.local.ParseConfigFiles(ctx)
 	}
@@ -122,7 +122,7 @@ func (p *Promoter) shouldRestart(ctx context.Context, conn *pgx.Conn) (bool, err
 		return false, nil
 	}
 	if p.local.CheckListening(ctx, conn) != nil { // the server cannot lead with its current listen_addresses
-		return !conn.IsClosed(), nil
+		return !session.IsInterrupted(ctx, conn), nil
 	}
 	var onlyLimits bool
 	err = conn.QueryRow(ctx, "select coalesce(bool_and(source = 'command line'), false) from pg_settings where "+

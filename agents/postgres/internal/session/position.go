@@ -52,7 +52,7 @@ func (d *Dialer) QueryEnd(ctx context.Context) (end wal.End, err error) {
 	if err != nil {
 		return end, fmt.Errorf("the server has not replayed its WAL: %w", err)
 	}
-	end.CannotLoad = CheckConfigFiles(ctx, conn) != nil && !conn.IsClosed()
+	end.CannotLoad = CheckConfigFiles(ctx, conn) != nil && !IsInterrupted(ctx, conn)
 	return end, nil
 }
 

@@ -28,6 +28,13 @@ func (s *Session) Close() {
 	}
 }
 
+// IsInterrupted reports whether a connection, which may be nil, is closed, or the context of its queries has ended. The
+// error of a query then says nothing about what it was to check. Checking only the connection is not enough, because it
+// stays open if the context ends between two queries.
+func IsInterrupted(ctx context.Context, conn *pgx.Conn) bool {
+	return conn == nil || conn.IsClosed() || ctx.Err() != nil
+}
+
 // QueryAll returns the rows of a query as structs, whose exported fields are in the order of the columns.
 func QueryAll[T any](ctx context.Context, conn *pgx.Conn, sql string, args ...any) ([]T, error) {
 	rows, _ := conn.Query(ctx, sql, args...) // CollectRows returns the error

@@ -106,7 +106,7 @@ func (s *task) upkeep(task context.Context) error {
 		return errors.Join(err, s.local.Reconfigure())
 	}
 	slots, err := s.syncSlots(ctx, own, leader)
-	if err != nil && !leader.IsClosed() && !own.IsClosed() && task.Err() == nil {
+	if err != nil && !session.IsInterrupted(ctx, leader) && !own.IsClosed() {
 		s.local.Warnings().Setf(local.TopicSlots, "logical slots may not survive a failover to this standby: %v: "+
 			"correct that error, which %s may explain", err, s.local.Server().LogFile)
 	}
