@@ -83,17 +83,23 @@ func TestPromotionWaitsForSlowRewrite(t *testing.T) {
 		m.config["parameters"] = map[string]any{"appendonly": "yes", "rdb-key-save-delay": slowKeyMicros}
 	}
 	c.start()
+	newestEpoch := func() (e uint64) { // an election does not need every agent, so one may still have an older epoch
+		for _, m := range c.machines {
+			e = max(e, m.report(0).Epoch)
+		}
+		return e
+	}
 	var epoch uint64
 	c.Await("the rewrite", func() error {
 		out, _ := c.Try("shard", "show", "valkey/0", "-o", "json")
-		epoch = c.machines[0].report(0).Epoch
+		epoch = newestEpoch()
 		if strings.Count(out, "until its append-only file is rewritten") == 0 {
 			return errors.New("no copy reports it")
 		}
 		return nil
 	})
 	c.awaitSlowPrimary()
-	if got := c.machines[0].report(0).Epoch; got > epoch+1 {
+	if got := newestEpoch(); got > epoch+1 {
 		t.Errorf("got epoch %d, want that of the first election, %d", got, epoch)
 	}
 }
