@@ -43,8 +43,9 @@ func (m *machine) disk() loopdisk.Disk {
 }
 
 // startApplication caches hashes on the primary. One request in five replaces a large hash, and the others change a
-// counter.
+// counter. Other data takes 4 MiB, so that a maxmemory that leaves room for data can still be too low.
 func (c *cluster) startApplication() {
+	c.do("SETRANGE", "other", 4<<20, "x")
 	hash := redis.Args{"hash"}
 	for i := range 3000 {
 		hash = hash.Add(fmt.Sprint("f", i), i)
@@ -75,7 +76,7 @@ func TestGateMeasuresOnlyClients(t *testing.T) {
 	c.Must(rig.Contains(c.RollOut(onPrimary("timeout: 300"), "--settle", "6s", "--bake", "3s"),
 		"passed: not measured: valkey has too few requests", "1 of 1 nodes changed"))
 	c.startApplication()
-	c.WantRollback(onPrimary("maxmemory: 1"), "% of its requests (0.0 % before)", "--settle", "6s", "--bake", "6s")
+	c.WantRollback(onPrimary("maxmemory: 3mb"), "% of its requests (0.0 % before)", "--settle", "6s", "--bake", "6s")
 }
 
 // Each rollout has the default gates, and changes the primary last.
@@ -87,7 +88,7 @@ func TestGateRollsBackHarmfulSettings(t *testing.T) {
 	}{
 		{"syncs", "appendonly: 'yes', appendfsync: always", "its former latency", mountDisk},
 		{"listpacks", "hash-max-listpack-entries: 100000", "its former latency", mountMemory},
-		{"memory", "maxmemory: 1mb, maxmemory-policy: noeviction", "of its requests", mountMemory},
+		{"memory", "maxmemory: 3mb, maxmemory-policy: noeviction", "of its requests", mountMemory},
 	} {
 		t.Run(harm.name, func(t *testing.T) {
 			c := startGateCluster(t, harm.mount)
