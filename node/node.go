@@ -348,7 +348,7 @@ func (n *Node) fail(err error) {
 }
 
 // Stop transfers leadership, drains requests, and closes the store. It waits for the hand-overs of shards until they
-// have made no progress for Config.StopTimeout, and up to a minute longer for asynchronous shards. Draining then takes
+// have made no progress for Config.StopTimeout, and for a minute longer for asynchronous shards. Draining then takes
 // at most StopTimeout; the remaining requests are cancelled, which is safe. Both end early with ctx. Stopping the parts
 // may take another StopTimeout.
 func (n *Node) Stop(ctx context.Context) error {

@@ -68,7 +68,7 @@ var errSessionEnded = status.Error(codes.FailedPrecondition, "the session has en
 //
 // Serve also creates the file LeasePath(socket). When ctx ends, it waits for the node to hand over the shards that s
 // leads. That ends when the hand-overs have made no progress for 10 seconds, or when the node has been silent for that
-// long. The hand-overs of asynchronous shards get up to a minute more. No copy leads after Serve returns. Either
+// long. The hand-overs of asynchronous shards get a minute more. No copy leads after Serve returns. Either
 // process may restart without the other.
 // Only this process's Unix user and root can connect to the socket.
 func Serve(ctx context.Context, socket string, s shard.Storage) error {
