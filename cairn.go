@@ -217,8 +217,8 @@ func (n *Node) Credentials() credentials.TransportCredentials { return n.inner.C
 func (n *Node) Fatal() <-chan error { return n.inner.Fatal() }
 
 // Stop hands the leadership of all shards over, then stops the node. It returns at most a few seconds after ctx ends.
-// It gives up earlier on hand-overs that make no progress for 10 seconds. Asynchronous shards come first, and get up to
-// a minute more. With a context that has already ended, it hands nothing over.
+// It gives up earlier on hand-overs that make no progress for 10 seconds. Asynchronous shards that remain then get a
+// minute more. With a context that has already ended, it hands nothing over.
 // If the function of a shard.Owner does not return, Stop reports that, and the process should exit.
 func (n *Node) Stop(ctx context.Context) error { return n.inner.Stop(ctx) }
 
